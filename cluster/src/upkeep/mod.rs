@@ -37,6 +37,9 @@ use crate::peer::Peers;
 use crate::replica::Replica;
 use crate::{Error, Result};
 
+/// How long FLUSH and COMPACT wait for the end of a split or move that has interrupted them, and the pause before they ask again.
+const CHANGE_PATIENCE: Duration = Duration::from_secs(30);
+const ASK_AGAIN: Duration = Duration::from_millis(50);
 /// A log of this many times a memtable's bytes is let go of even if its memtable is small (retries, retention entries).
 const SEAL_AT_LOGS: u64 = 4;
 /// How often a thread looks by itself.
@@ -201,11 +204,44 @@ impl Cluster {
     /// Flushes, then merges until each row stands once.
     pub async fn compact(&self, table: Option<TableId>) -> Result<()> {
         self.flush(table).await?;
-        let all = self.shards().into_iter().map(|shard| self.upkeep(shard, Chore::Compact, table));
-        try_join_all(all).await.map(|_| ())
+        let mut shards = self.shards();
+        loop {
+            try_join_all(shards.iter().map(|&shard| self.upkeep(shard, Chore::Compact, table))).await?;
+            // A half that was split off meanwhile has the files that the whole had then.
+            self.refresh().await?;
+            if std::mem::replace(&mut shards, self.shards()) == shards {
+                return Ok(());
+            }
+        }
     }
 
+    /// Has a shard's leader do a chore, and again where a split or a move came between: done twice, a chore changes nothing.
     async fn upkeep(&self, shard: ShardId, chore: Chore, table: Option<TableId>) -> Result<()> {
+        let mut until = None;
+        loop {
+            match self.upkeep_at_leader(shard, chore, table).await {
+                Err(error) if self.has_come_between(&error) && Instant::now() < *until.get_or_insert(Instant::now() + CHANGE_PATIENCE) => {
+                    tracing::debug!(%shard, %error, chore = chore.name(), "it is asked for again");
+                    tokio::time::sleep(ASK_AGAIN).await;
+                }
+                done => return done,
+            }
+        }
+    }
+
+    /// Whether a chore failed because its shard is being split or has another leader, rather than none.
+    fn has_come_between(&self, error: &Error) -> bool {
+        match error {
+            Error::Storage(storage::Error::Splitting { .. }) => true,
+            // Another node tells of a split as of anything that passes; a replica that moves away shuts down.
+            Error::TryAgain(_) | Error::NotHere { .. } | Error::PeerFailed { .. } | Error::Unknown { .. } | Error::ShuttingDown => {
+                self.peers.is_some()
+            }
+            _ => false,
+        }
+    }
+
+    async fn upkeep_at_leader(&self, shard: ShardId, chore: Chore, table: Option<TableId>) -> Result<()> {
         self.at_leader(shard, |at| async move {
             match at {
                 At::Here(_) => self.upkeep_here(shard, chore, table).await,

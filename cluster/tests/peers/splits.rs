@@ -73,6 +73,30 @@ async fn a_shard_is_split_twice_while_writes_go_on_and_power_fails_afterwards() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_compaction_that_meets_a_split_waits_for_it_and_leaves_each_row_once() {
+    let (world, table, mut rows) = one_shard_on_three().await;
+    for (shard, asked) in [(0, 0), (1, 1), (0, 2)] {
+        // The same rows in several files.
+        for _ in 0..3 {
+            write(world.node(0), &table, 0, 0..40, &mut rows).await;
+            world.node(0).flush(None).await.unwrap();
+        }
+        let child = world.node(1).split(ShardId(shard), None).await.unwrap();
+        loop {
+            let is_split = world.node(asked).shard_map().range_of_shard(child).is_some();
+            world.node(asked).compact(None).await.unwrap();
+            let files = world.node(asked).figures_of_files().await.unwrap().1;
+            assert_eq!(files.iter().map(|(_, file)| file.rows).sum::<u64>(), rows.len() as u64);
+            if is_split {
+                break;
+            }
+        }
+        world.split_is_done(ShardId(shard), child).await;
+    }
+    assert_eq!(world.rows(&table).await, rows);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_split_goes_on_when_its_leader_dies_and_whoever_was_away_gets_both_halves() {
     for (turn, dies) in [Dies::Asked, Dies::Split].into_iter().enumerate() {
         let (mut world, table, mut rows) = one_shard_on_three().await;
