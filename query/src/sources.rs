@@ -2,12 +2,13 @@
 //! is made; called when a query reads the system table.
 
 use model::Timestamp;
+use serde::{Deserialize, Serialize};
 
 /// Where the rows of some system tables come from.
 pub struct Sources {
     /// `system.settings`.
     pub settings: Box<dyn Fn() -> Vec<Setting> + Send + Sync>,
-    /// `system.refused_lines`, oldest first.
+    /// This node's part of `system.refused_lines`, oldest first.
     pub refused_lines: Box<dyn Fn() -> Vec<RefusedLine> + Send + Sync>,
     /// This node, for `system.nodes`.
     pub nodes: Box<dyn Fn() -> Vec<Node> + Send + Sync>,
@@ -25,7 +26,7 @@ pub struct Setting {
 }
 
 /// One line of `system.refused_lines`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RefusedLine {
     /// When it was refused.
     pub time: Timestamp,

@@ -1,4 +1,4 @@
-"""Queries over all nodes that nobody wants any more: the work for them ends on every node, whoever ends it."""
+"""Queries over all nodes: they show what any node knows, and once nobody wants them the work ends on every node, whoever ends it."""
 
 import http.client
 import json
@@ -78,3 +78,12 @@ def test_a_query_that_is_killed_or_whose_client_leaves_ends_on_all_nodes(cluster
             after = {node: work(cluster, node)[0] - before[node] for node in cluster.nodes}
             assert max(after.values()) < LAST_WORK_S, (sql, is_killed, after)
     assert cluster.trouble() == []
+
+
+def test_a_query_node_shows_the_lines_that_all_ingest_nodes_have_refused(cluster):
+    for node in cluster.of_role("ingest"):
+        cluster.until(lambda a: a[0] == 400, node, "/write?db=default", f"m,device_id=d v=1 1\nbad-at-{node}")
+    refused = "SELECT DISTINCT original_line, line_number FROM system.refused_lines ORDER BY 1"
+    expected = [{"original_line": f"bad-at-{node}", "line_number": 2} for node in cluster.of_role("ingest")]
+    # A slow machine's node may be late with them.
+    cluster.wait("all are shown", lambda: cluster.sql(refused, "query-2") == expected)

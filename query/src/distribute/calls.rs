@@ -1,4 +1,4 @@
-//! Asking another node: to run a statement, to read a shard, to tell its queries, to end one.
+//! Asking another node: to run a statement, to read a shard, to tell its queries or the lines that it refused, to end a query.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,13 +6,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cluster::peer::{Lane, whole};
-use cluster::{Cluster, NodeState};
+use cluster::{Cluster, NodeInfo, NodeState};
 use datafusion::arrow::datatypes::SchemaRef;
 use futures::future::join_all;
 use http::{HeaderName, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
 use model::NodeId;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::Result;
@@ -23,6 +24,7 @@ use crate::engine::{Parameter, numbers_of};
 use crate::error::Error;
 use crate::running::Seen;
 use crate::scope::Scope;
+use crate::sources::RefusedLine;
 use crate::told::Told;
 
 /// Runs a statement and answers its rows.
@@ -37,8 +39,12 @@ pub(crate) const VISIT: &str = "/query/v1/visit";
 pub(crate) const QUERIES: &str = "/query/v1/queries";
 /// Ends a query.
 pub(crate) const KILL: &str = "/query/v1/kill";
+/// Tells the newest lines that a node has refused, so many at most.
+pub(crate) const REFUSED: &str = "/query/v1/refused";
 
-/// How long a node may take to tell its queries.
+/// Refused lines that other nodes are asked for, all together.
+const MAX_REFUSED_LINES: usize = 10_000;
+/// How long a node may take to tell its queries or refused lines.
 const TELL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Bytes of an answer that is not rows.
 const MAX_ANSWER_BYTES: usize = 16 << 20;
@@ -121,9 +127,9 @@ pub(crate) async fn run(scope: Arc<Scope>, node: NodeId, lane: Lane, statement: 
 }
 
 /// What each other node that is meant answers; `None` where it does not in time.
-async fn ask_others(cluster: &Cluster, is_meant: impl Fn(NodeId) -> bool, path: &str, body: &str) -> Vec<(String, Option<Bytes>)> {
+async fn ask_others(cluster: &Cluster, is_meant: impl Fn(&NodeInfo) -> bool, path: &str, body: &str) -> Vec<(String, Option<Bytes>)> {
     let Some(peers) = cluster.peers() else { return Vec::new() };
-    let others = cluster.nodes().into_iter().filter(|n| n.id != peers.me() && n.state != NodeState::Gone && is_meant(n.id));
+    let others = cluster.nodes().into_iter().filter(|n| n.id != peers.me() && n.state != NodeState::Gone && is_meant(n));
     let asked = others.map(|node| async move {
         let call = peers.call(node.id, Lane::Asks, path, body.to_owned());
         let answer = tokio::time::timeout(TELL_TIMEOUT, call).await;
@@ -134,20 +140,33 @@ async fn ask_others(cluster: &Cluster, is_meant: impl Fn(NodeId) -> bool, path: 
 
 /// The other nodes' queries, by node; those of a node that does not answer are left out.
 pub(crate) async fn queries(cluster: &Cluster) -> Vec<(String, Vec<Seen>)> {
-    let mut queries = Vec::new();
-    for (node, answer) in ask_others(cluster, |_| true, QUERIES, "").await {
+    told("queries", ask_others(cluster, |_| true, QUERIES, "").await)
+}
+
+/// The newest lines that other nodes have refused; those of a node that does not answer are left out.
+pub(crate) async fn refused_lines(cluster: &Cluster) -> Vec<RefusedLine> {
+    let takes_lines = |node: &NodeInfo| node.roles.ingest && node.state != NodeState::Gone;
+    let of_each = MAX_REFUSED_LINES.div_ceil(cluster.nodes().iter().filter(|node| takes_lines(node)).count().max(1));
+    let answers = ask_others(cluster, takes_lines, REFUSED, &of_each.to_string()).await;
+    told("refused lines", answers).into_iter().flat_map(|(_, lines)| lines).collect()
+}
+
+/// The lists that nodes have answered with; `what` they are of, for the log.
+fn told<T: DeserializeOwned>(what: &str, answers: Vec<(String, Option<Bytes>)>) -> Vec<(String, Vec<T>)> {
+    let mut lists = Vec::new();
+    for (node, answer) in answers {
         match answer.and_then(|answer| serde_json::from_slice(&answer).ok()) {
-            Some(seen) => queries.push((node, seen)),
-            None => tracing::info!(node, "the queries of a node are not shown: it does not answer"),
+            Some(list) => lists.push((node, list)),
+            None => tracing::info!(node, "the {what} of a node are not shown: it does not answer"),
         }
     }
-    queries
+    lists
 }
 
 /// Ends a query of another node.
 pub(crate) async fn kill(cluster: &Cluster, id: u64) -> Result<()> {
     let mut silent = None;
-    for (node, answer) in ask_others(cluster, |node| numbers_of(node).contains(&id), KILL, &id.to_string()).await {
+    for (node, answer) in ask_others(cluster, |node| numbers_of(node.id).contains(&id), KILL, &id.to_string()).await {
         match answer {
             Some(answer) if answer == "killed" => return Ok(()),
             Some(_) => {}

@@ -6,6 +6,7 @@
 //! POST /query/v1/visit                                  -> nothing, until the query is over
 //! POST /query/v1/queries                                -> the queries that are under way here, and the last ones
 //! POST /query/v1/kill      a query's number             -> `killed`, or nothing
+//! POST /query/v1/refused   how many at most             -> the newest lines that were refused here
 //! POST /worker.WorkerService/…                             stages of plans (gRPC)
 //! ```
 //!
@@ -33,7 +34,7 @@ use tracing::Instrument;
 
 use crate::Result;
 use crate::answer::Task;
-use crate::distribute::calls::{KILL, LAG, QUERIES, RUN, SCAN, Statement, VISIT};
+use crate::distribute::calls::{KILL, LAG, QUERIES, REFUSED, RUN, SCAN, Statement, VISIT};
 use crate::distribute::head::Head;
 use crate::distribute::leaf::Leaf;
 use crate::distribute::rows::{self, End};
@@ -83,6 +84,7 @@ impl PeerService {
         match request.uri().path() {
             QUERIES => return Response::new(whole(serde_json::to_vec(&self.inner().running.seen()).expect("writing to memory"))),
             KILL => return self.kill(request.into_body()).await.unwrap_or_else(|e| refused(&e)),
+            REFUSED => return self.refused_lines(request.into_body()).await.unwrap_or_else(|e| refused(&e)),
             _ => {}
         }
         let this = self.clone();
@@ -154,6 +156,12 @@ impl PeerService {
     async fn kill(&self, id: Incoming) -> Result<Response<PeerBody>> {
         let id: u64 = read(id).await?;
         Ok(Response::new(whole(if self.inner().running.kill(id).is_ok() { "killed" } else { "" })))
+    }
+
+    async fn refused_lines(&self, most: Incoming) -> Result<Response<PeerBody>> {
+        let most: usize = read(most).await?;
+        let lines = (self.inner().sources.refused_lines)();
+        Ok(Response::new(whole(serde_json::to_vec(&lines[lines.len().saturating_sub(most)..]).expect("writing to memory"))))
     }
 
     async fn run(&self, head: Head, statement: Statement) -> Result<Response<PeerBody>> {

@@ -14,7 +14,7 @@
 //! | `leaf` | a scan as bytes |
 //! | `head` | what a request between nodes says of its query |
 //! | `visits` | queries of other nodes that have work here: their read points, their end |
-//! | `calls` | asking another node: a whole statement, one scan, its queries |
+//! | `calls` | asking another node: a whole statement, one scan, its queries, its refused lines |
 //! | `whole` | which statements go whole to one node, known by their form |
 //! | `rows` | rows on their way between nodes |
 //! | `door` | what peers ask of this node |

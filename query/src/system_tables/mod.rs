@@ -82,7 +82,9 @@ pub(crate) async fn table(name: &str, scope: &Scope, engine: &Inner) -> Result<O
         }
         "refused_lines" => {
             let mut lines = (engine.sources.refused_lines)();
+            lines.extend(calls::refused_lines(&engine.cluster).await);
             lines.retain(|line| scope.sees(&line.database));
+            lines.sort_by_key(|line| line.time);
             columns::refused_lines(&lines)
         }
         // They are the whole node's.
