@@ -68,7 +68,11 @@ pub(crate) async fn create_database(State(ingest): State<Arc<Ingest>>, request: 
 
 /// Those that its asker may do something with.
 pub(crate) async fn list_databases(State(ingest): State<Arc<Ingest>>, request: Request) -> Response {
-    let access = access_of(&request);
+    let (access, id) = (access_of(&request), id_of(&ingest, &request));
+    // Another node may have made one just now.
+    if let Err(error) = ingest.cluster.refresh().await {
+        return refusal("a request for the databases", Dialect::InfluxV3, &error.into(), id);
+    }
     let catalog = ingest.cluster.catalog();
     let seen = catalog.databases.keys().filter(|name| access.only_database().is_none_or(|only| only == *name));
     let names: Vec<Value> = seen.map(|name| json!({"iox::database": name})).collect();

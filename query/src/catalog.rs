@@ -8,6 +8,7 @@ use datafusion::catalog::information_schema::INFORMATION_SCHEMA;
 use datafusion::catalog::{CatalogProvider, CatalogProviderList, SchemaProvider, TableProvider};
 use datafusion::common::Result;
 use datafusion::logical_expr::TableType;
+use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan};
 use model::schema::DEFAULT_DATABASE;
 use model::{Catalog, DatabaseSchema};
 
@@ -24,6 +25,21 @@ pub(crate) const SYSTEM: &str = "system";
 /// Whether questions may name this database. The default one is there for whoever asks, though a new node has none yet.
 pub(crate) fn is_readable(catalog: &Catalog, database: &str) -> bool {
     catalog.database(database).is_some() || [DEFAULT_DATABASE, SYSTEM, INFORMATION_SCHEMA].contains(&database)
+}
+
+/// Whether a statement may be answered from the catalog itself. No shard is read then that would say that the catalog is old.
+pub(crate) fn is_asked_about(tokens: &[TokenWithSpan], database: &str) -> bool {
+    let words = || {
+        tokens.iter().filter_map(|token| match &token.token {
+            Token::Word(word) => Some(word.value.as_str()),
+            _ => None,
+        })
+    };
+    let describes = words().next().is_some_and(|first| ["SHOW", "DESCRIBE", "DESC"].iter().any(|verb| first.eq_ignore_ascii_case(verb)));
+    let is_listed = |(before, word): (&str, &str)| {
+        word == INFORMATION_SCHEMA || ((before == SYSTEM || database == SYSTEM) && system_tables::OF_THE_CATALOG.contains(&word))
+    };
+    describes || database == INFORMATION_SCHEMA || words().zip(words().skip(1)).any(is_listed)
 }
 
 /// All catalogs: one.
@@ -129,5 +145,28 @@ impl SchemaProvider for System {
 
     fn table_exist(&self, name: &str) -> bool {
         system_tables::NAMES.contains(&name)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_lists_of_what_there_is_are_about_the_catalog() {
+        for (database, sql, expected) in [
+            ("d", "SELECT * FROM system.tables", true),
+            ("d", "SELECT count(*) FROM phone JOIN \"system\" . \"devices\" USING (device_id)", true),
+            ("d", "SELECT * FROM alluvium.information_schema.columns", true),
+            ("d", "describe phone", true),
+            ("system", "SELECT * FROM databases", true),
+            ("information_schema", "SELECT * FROM schemata", true),
+            // They are wanted most when the metadata group has no leader.
+            ("d", "SELECT * FROM system.nodes, system.shards", false),
+            ("system", "SELECT * FROM nodes", false),
+            ("d", "SELECT system FROM devices ORDER BY system DESC", false),
+        ] {
+            assert_eq!(is_asked_about(&crate::limits::tokens(sql, 1_000).unwrap(), database), expected, "{sql}");
+        }
     }
 }

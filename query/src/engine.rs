@@ -278,7 +278,8 @@ impl Engine {
         })?;
         let (id, stop, mut killed) = (ticket.id, ticket.stop.clone(), ticket.killed.clone());
         let abandoned = Abandon(stop.clone());
-        let question = Question { engine, database: database.into(), sql: sql.to_owned(), options, now, reach };
+        let question =
+            Question { engine, database: database.into(), sql: sql.to_owned(), options, now, reach, has_refreshed: false.into() };
         let (parts, receiver) = mpsc::channel(WAITING_BATCHES);
         let (ready, begun) = oneshot::channel();
         let span = tracing::info_span!("query", id, database);

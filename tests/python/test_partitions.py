@@ -69,9 +69,15 @@ def test_only_the_side_with_a_majority_writes_and_nothing_is_lost(cluster):
     with ThreadPoolExecutor() as pool:
         written = pool.submit(write, "ingest-1", range(200, 300))
         asked = pool.submit(cluster.ask, "query-1", "/sql?format=json", "SELECT count(*) FROM m")
+        # No shard is read for these, and the few have not heard of the new table.
+        cluster.until(lambda a: a[0] == 204, "ingest-2", "/write?db=default", "newer,device_id=d v=1i 1")
+        lists = [pool.submit(cluster.ask, "query-1", "/sql", "SHOW TABLES"),
+                 pool.submit(cluster.ask, "ingest-1", "/query?q=SHOW+MEASUREMENTS")]
         write_until_kept("ingest-3", range(300, 400))
         assert not written.result(), "a minority has acknowledged"
         assert asked.result()[0] == 503
+        assert [one.result()[0] for one in lists] == [503, 503]
+    assert cluster.ask("query-1", "/sql?consistency=stale", "SHOW TABLES")[0] == 200
     cluster.heal()
     write_until_kept("ingest-1", range(400, 500))
     for node in ["query-1", "query-2"]:

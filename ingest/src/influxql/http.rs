@@ -46,6 +46,12 @@ pub(crate) async fn query(State(ingest): State<Arc<Ingest>>, request: Request) -
             return refuse(&forbidden.into());
         }
     }
+    // What another node has acknowledged may have brought a table that this one has not heard of yet.
+    if statements.iter().any(|statement| !matches!(statement, Statement::CreateDatabase { .. }))
+        && let Err(error) = ingest.cluster.refresh().await
+    {
+        return refuse(&error.into());
+    }
     let mut answers = Answers::new(ingest.ask_sql.get(), access.clone());
     let mut results = Vec::with_capacity(statements.len());
     for (number, statement) in statements.into_iter().enumerate() {

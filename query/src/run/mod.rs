@@ -27,11 +27,11 @@ use model::{NodeId, ShardId, Timestamp};
 
 use crate::begun::{Answering, Asker, Bound, Held, Rows, log};
 use crate::carry_out::carry_out;
-use crate::catalog::is_readable;
+use crate::catalog::{is_asked_about, is_readable};
 use crate::command::Command;
 use crate::distribute::placement::{only_scans, shards_of};
 use crate::distribute::{Avoid, Course, Placement, calls, explained, spread};
-use crate::engine::{DEFAULT_MAX_LAG, Inner, Partial, RunOptions, Shortcuts, Verbs};
+use crate::engine::{Consistency, DEFAULT_MAX_LAG, Inner, Partial, RunOptions, Shortcuts, Verbs};
 use crate::error::Error;
 use crate::panics::{self, Until};
 use crate::plan_cache::{Form, MAX_TEXT_BYTES, Values};
@@ -59,6 +59,8 @@ pub(crate) struct Question {
     pub options: RunOptions,
     pub now: Timestamp,
     pub reach: Reach,
+    /// Whether this node has caught up with the metadata group since the statement came.
+    pub has_refreshed: AtomicBool,
 }
 
 /// An attempt that failed: its world, and why.
@@ -161,6 +163,9 @@ impl Question {
         if !is_readable(&scope.catalog, &self.database) {
             return Err(Error::NoDatabase { name: self.database.to_string() });
         }
+        if is_asked_about(tokens, &self.database) {
+            Box::pin(self.refuse_old_catalog(scope)).await?;
+        }
         let is_usual = scope.shortcuts == Shortcuts::On && scope.batch_rows == scope::BATCH_ROWS;
         let keeps = is_usual && self.options.parameters.is_empty();
         let form = keeps.then(|| Form::of(&scope.database, scope.only.as_ref(), tokens, sql, self.now)).flatten();
@@ -203,6 +208,19 @@ impl Question {
         match course {
             Course::There(node) if goes_whole => self.send_whole(scope, node, Lane::Plans, sql).await,
             course => self.run_plan(scope, session, plan, made_of.as_ref(), &shards, course).await,
+        }
+    }
+
+    /// Has the statement begin anew if its catalog lacks what was decided before it came.
+    async fn refuse_old_catalog(&self, scope: &Scope) -> Result<()> {
+        if scope.consistency == Consistency::Stale || self.has_refreshed.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        scope.cluster.refresh().await?;
+        self.has_refreshed.store(true, Ordering::Relaxed);
+        match scope.cluster.catalog().version > scope.catalog.version {
+            true => Err(Error::StaleSchema { message: "there are newer tables or columns than the statement has seen".to_owned() }),
+            false => Ok(()),
         }
     }
 

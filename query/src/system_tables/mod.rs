@@ -25,6 +25,8 @@ use crate::sources::Node;
 /// All of them.
 pub(crate) const NAMES: [&str; 11] =
     ["nodes", "shards", "files", "databases", "tables", "columns", "queries", "moves", "refused_lines", "settings", "devices"];
+/// Those whose rows are made from the catalog.
+pub(crate) const OF_THE_CATALOG: [&str; 4] = ["databases", "tables", "columns", "devices"];
 
 /// The system table of this name.
 pub(crate) async fn table(name: &str, scope: &Scope, engine: &Inner) -> Result<Option<Arc<dyn TableProvider>>> {
