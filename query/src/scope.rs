@@ -298,6 +298,11 @@ impl Scope {
         cell.get_or_try_init(|| calls::visit(self, node)).await.map(|_| ())
     }
 
+    /// The nodes that were [visited](Scope::visit).
+    pub(crate) fn visited(&self) -> Vec<NodeId> {
+        self.visits.lock().iter().filter(|(_, visit)| visit.initialized()).map(|(node, _)| *node).collect()
+    }
+
     /// Lets go of what was read, here and on other nodes; whoever holds the scope for longer holds little.
     pub(crate) fn release(&self) {
         self.points.lock().clear();

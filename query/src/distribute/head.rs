@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use cluster::{Cluster, trace};
 use http::{HeaderMap, HeaderName, HeaderValue};
-use model::Timestamp;
+use model::{NodeId, Timestamp};
 
 use crate::Result;
 use crate::engine::{Consistency, DEFAULT_MAX_LAG, Shortcuts};
@@ -21,6 +21,7 @@ const LEFT: HeaderName = HeaderName::from_static("alluvium-query-left-ms");
 const CATALOG: HeaderName = HeaderName::from_static("alluvium-query-catalog");
 const NOW: HeaderName = HeaderName::from_static("alluvium-query-now");
 const BATCH_ROWS: HeaderName = HeaderName::from_static("alluvium-query-batch-rows");
+const VISITED: HeaderName = HeaderName::from_static("alluvium-query-visited");
 
 /// How much longer a query may take where it is not coordinated.
 const GRACE: Duration = Duration::from_millis(500);
@@ -45,6 +46,8 @@ pub(crate) struct Head {
     pub now: Timestamp,
     /// Rows that the steps of its plans give at once.
     pub batch_rows: usize,
+    /// The nodes that have promised to keep its read points.
+    pub visited: Vec<NodeId>,
 }
 
 impl Head {
@@ -61,6 +64,7 @@ impl Head {
             catalog: scope.catalog.version,
             now: scope.now,
             batch_rows: scope.batch_rows,
+            visited: scope.visited(),
         }
     }
 
@@ -79,6 +83,9 @@ impl Head {
         put(CATALOG, &self.catalog.to_string());
         put(NOW, &self.now.0.to_string());
         put(BATCH_ROWS, &self.batch_rows.to_string());
+        if !self.visited.is_empty() {
+            put(VISITED, &self.visited.iter().map(|node| node.0.to_string()).collect::<Vec<_>>().join("."));
+        }
         if let Some(trace) = &self.trace {
             headers.insert(trace::TRACEPARENT, trace.clone());
         }
@@ -108,6 +115,12 @@ impl Head {
             batch_rows: match headers.contains_key(&BATCH_ROWS) {
                 true => number(&BATCH_ROWS)?.max(1) as usize,
                 false => scope::BATCH_ROWS,
+            },
+            visited: match headers.contains_key(&VISITED) {
+                true => {
+                    text(&VISITED)?.split('.').map(|node| node.parse().map(NodeId).map_err(|_| bad(&VISITED))).collect::<Result<_>>()?
+                }
+                false => Vec::new(),
             },
         })
     }
@@ -142,6 +155,7 @@ mod tests {
             catalog: 7,
             now: Timestamp(-5),
             batch_rows: 100,
+            visited: vec![NodeId(3), NodeId(u64::MAX)],
         };
         assert_eq!(Head::read(&head.headers()).unwrap(), head);
         assert!(Head::read(&HeaderMap::new()).is_err());

@@ -9,6 +9,7 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 
 use crate::Result;
+use crate::distribute::calls::lost;
 use crate::distribute::head::Head;
 use crate::engine::Inner;
 use crate::error::Error;
@@ -31,12 +32,17 @@ impl Visits {
         scopes.insert(scope.run.clone(), Arc::downgrade(scope));
     }
 
-    /// The scope of a run, a new one where this is its first part here.
+    /// The scope of a run, a new one where this is its first part here; an error where it had one that is gone.
     pub(crate) async fn enter(&self, engine: &Inner, head: Head) -> Result<Arc<Scope>> {
         head.wait_for_catalog(&engine.cluster).await?;
         let mut scopes = self.scopes.lock();
         if let Some(scope) = scopes.get(&head.run).and_then(Weak::upgrade) {
             return Ok(scope);
+        }
+        let me = engine.cluster.node_id();
+        if head.visited.contains(&me) {
+            // New read points would have rows that the run's earlier scans had not.
+            return Err(lost(&engine.cluster, me, &"a connection broke, and with it went what the query had read there"));
         }
         scopes.retain(|_, scope| scope.strong_count() > 0);
         if scopes.len() >= MAX_VISITS {
