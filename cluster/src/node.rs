@@ -146,6 +146,11 @@ impl Cluster {
         self.metadata.refresh().await
     }
 
+    /// The nodes that the metadata group may need for a majority, as its leader says.
+    pub async fn metadata_voters(&self) -> Result<BTreeSet<NodeId>> {
+        self.metadata.voters().await
+    }
+
     /// Says whether shards may be placed on a node; a draining one gives away those that it has.
     pub async fn set_node_state(&self, node: NodeId, state: NodeState) -> Result<()> {
         match self.metadata.decide(Command::SetNodeState { node, state }).await? {

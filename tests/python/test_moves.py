@@ -207,3 +207,17 @@ def test_a_node_that_is_drained_under_load_holds_nothing_any_more_and_nothing_is
                              capture_output=True, text=True, timeout=PATIENCE_S)
     assert refused.returncode == 1 and "would leave 2 storage nodes for shards of 3 replicas" in refused.stderr, refused.stderr
     assert cluster.trouble() == []
+
+
+def test_a_drained_node_that_only_voted_for_the_metadata_is_not_missed(tmp_path):
+    cluster = DevCluster(tmp_path / "c", "--storage", "2", "--replicas", "1", "--shards", "1")
+    try:
+        status = cluster.status()
+        assert sorted(status["metadata_voters"]) == cluster.of_role("storage")
+        [empty] = set(cluster.of_role("storage")) - set(status["shards"][0]["placed"])
+        cluster.operate("drain", empty, "--wait")
+        cluster.kill(empty)
+        # A new table needs a majority of the metadata group.
+        cluster.until(lambda a: a[0] == 204, "ingest-1", "/write?db=default", "m,device_id=d v=1i 1")
+    finally:
+        cluster.abandon()

@@ -16,6 +16,9 @@ pub struct Status {
     pub nodes: Vec<NodeStatus>,
     /// Its shards.
     pub shards: Vec<ShardStatus>,
+    /// The nodes that vote in the metadata group; none while it is undecided.
+    #[serde(default)]
+    pub metadata_voters: Vec<String>,
     /// Why nothing new can be decided, if nothing can: no table, column, database, token or move.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub undecided: Option<String>,
@@ -175,6 +178,11 @@ impl Status {
         }
     }
 
+    /// Whether nobody would miss a node: it holds no shard, and is known not to vote in the metadata group.
+    pub fn does_without(&self, name: &str) -> bool {
+        self.held_by(name).next().is_none() && self.undecided.is_none() && !self.metadata_voters.iter().any(|voter| voter == name)
+    }
+
     /// Shards that a node still holds, leads or should hold.
     pub fn held_by<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a ShardStatus> {
         self.shards.iter().filter(move |s| s.replicas.iter().chain(&s.placed).chain(&s.leader).any(|n| n == name))
@@ -216,7 +224,7 @@ mod tests {
             stopped: None,
         };
         let nodes = ["a", "b", "c", "d"].map(|n| node(n, "storage", "active")).to_vec();
-        Status { cluster: String::new(), nodes, shards: vec![shard], undecided: None }
+        Status { cluster: String::new(), nodes, shards: vec![shard], metadata_voters: vec!["a".to_owned()], undecided: None }
     }
 
     #[test]
@@ -280,6 +288,14 @@ mod tests {
         status.shards[0].leader = Some("a".to_owned());
         assert_eq!(status.held_by("d").count(), 0);
         assert_eq!(status.held_by("b").count(), 1);
+    }
+
+    #[test]
+    fn a_node_without_shards_is_needed_while_it_may_vote_for_the_metadata() {
+        let mut status = status(&["b", "c"]);
+        assert_eq!(["a", "b", "d"].map(|node| status.does_without(node)), [false, false, true]);
+        status.undecided = Some("no leader".to_owned());
+        assert!(!status.does_without("d"));
     }
 
     #[test]

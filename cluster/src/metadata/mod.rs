@@ -15,7 +15,7 @@ mod recover;
 mod refresh;
 mod state;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::future::Future;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -315,6 +315,30 @@ impl Metadata {
             Err(RaftError::APIError(other)) => Err(Error::NoMetadataLeader { why: other.to_string() }),
             Err(RaftError::Fatal(fatal)) => Err(ended(fatal)),
         }
+    }
+
+    /// The nodes that the group may need for a majority, as its leader says: those that vote, and those that leave until that is committed.
+    pub(crate) async fn voters(&self) -> Result<BTreeSet<NodeId>> {
+        self.at_leader(|at| async move {
+            match at {
+                At::Here(_) => self.voters_for_peer().await,
+                At::There(peers, node) => {
+                    let answer = peers.call(node, Lane::Asks, "/peer/v1/metadata/voters", Bytes::new()).await?;
+                    serde_json::from_slice(&answer)
+                        .map_err(|e| Error::PeerFailed { node: node.to_string(), why: format!("its answer is none: {e}") })
+                }
+            }
+        })
+        .await
+    }
+
+    /// The same, if this node leads.
+    pub(crate) async fn voters_for_peer(&self) -> Result<BTreeSet<NodeId>> {
+        let member = self.member()?;
+        self.read_here(member).await?;
+        let metrics = member.raft.metrics();
+        let now = metrics.borrow_watched();
+        Ok(now.membership_config.voter_ids().chain(now.committed_membership_config.voter_ids()).map(NodeId).collect())
     }
 
     fn member(&self) -> Result<&Member> {

@@ -6,7 +6,7 @@
 //! ```text
 //! /peer/v1/hello, found, begin, release, join          bootstrap.rs
 //! /peer/v1/alive                                       nothing: it answers; "rests": and wants to lead nothing (members.rs)
-//! /peer/v1/metadata/{decide, read, after/N, member, shown/N, recover}         metadata/
+//! /peer/v1/metadata/{decide, read, voters, after/N, member, shown/N, recover}  metadata/
 //! /peer/v1/raft/GROUP/{append, stream, vote, pre-vote, snapshot, transfer}    raft.rs, network.rs
 //! /peer/v1/raft/GROUP/voted                            leadership.rs
 //! /peer/v1/raft/GROUP/WHAT/REPLICA                     the same of this replica and no other
@@ -199,6 +199,7 @@ async fn route(switchboard: &Arc<Switchboard>, asker: Asker, request: Request<In
         ["join"] => pieces(switchboard.take_in(read_json(asker, body).await?).await?),
         ["metadata", "decide"] => json(&switchboard.metadata()?.decide_for_peer(&read(asker, body).await?).await?),
         ["metadata", "read"] => done(switchboard.metadata()?.read_for_peer().await?.to_string()),
+        ["metadata", "voters"] => json(&switchboard.metadata()?.voters_for_peer().await?),
         ["metadata", "after", next] => {
             let next = next.parse().map_err(|_| unreadable(asker, "no number of an entry"))?;
             pieces(switchboard.metadata()?.news_for_peer(next, listener).await?)

@@ -189,7 +189,7 @@ pub(super) async fn status(args: StatusArgs) -> anyhow::Result<()> {
     let (nodes, shards) = (nodes_of(&status), shards_of(&status));
     let mut out = std::io::stdout();
     if format == Format::Json {
-        let all = json!({"cluster": status.cluster, "nodes": nodes, "shards": shards, "undecided": status.undecided});
+        let all = json!({"cluster": status.cluster, "nodes": nodes, "shards": shards, "metadata_voters": status.metadata_voters, "undecided": status.undecided});
         writeln!(out, "{}", serde_json::to_string_pretty(&all)?)?;
     } else {
         rows::print(&mut out, format, &NODE, &SPARE_OF_NODE, &nodes)?;
@@ -338,7 +338,7 @@ pub(super) async fn drain(args: DrainArgs) -> anyhow::Result<()> {
                 .with_style(ProgressStyle::with_template(template).expect("the template is constant"))
         });
         bar.set_position(bar.length().unwrap_or(left).saturating_sub(left));
-        if left == 0 {
+        if status.does_without(&args.node) {
             bar.finish_and_clear();
             return Ok(writeln!(err, "{} holds nothing any more: it can be taken out", args.node)?);
         }
