@@ -63,6 +63,13 @@ def test_duckdb_reads_the_rows_that_sql_gives(server):
     assert folders == {row["day"][:10] for row in of_sql}
 
 
+def test_files_of_a_dropped_table_are_not_listed_as_live(server):
+    write_mixed_rows(server)
+    server.sql("FLUSH", db="home")
+    server.sql("DROP TABLE phone", db="home")
+    assert {file["table"] for file in files_of(server)} == {"Smart TV"}
+
+
 def test_doctor_finds_nothing_wrong_in_a_stopped_directory_and_a_flipped_bit_in_a_file(server):
     write_mixed_rows(server)
     server.sql("FLUSH", db="home")

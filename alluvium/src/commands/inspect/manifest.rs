@@ -32,7 +32,9 @@ pub(super) fn run(args: &PathArgs) -> anyhow::Result<()> {
     for shard in found {
         let manifest = shard.manifest?;
         let number = shard_of(&shard.dir);
-        rows.extend(manifest.files.values().map(|file| row(&shard.dir, number, file, &catalog)));
+        // The manifest on disk hears of a dropped table some seconds later.
+        let live = manifest.files.values().filter(|file| !catalog.has_forgotten(file.table));
+        rows.extend(live.map(|file| row(&shard.dir, number, file, &catalog)));
     }
     rows::print(&mut std::io::stdout().lock(), Format::or_usual(args.format), &SHOWN, &SPARE, &rows)
 }
