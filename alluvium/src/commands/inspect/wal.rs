@@ -1,12 +1,14 @@
-//! `alluvium inspect wal`: the segments of a log, or with `--records` every record of them.
+//! `alluvium inspect wal`: the segments of a log, and whether their checksums are right.
+//!
+//! A log that a node writes to may look damaged to who reads it meanwhile. Real damage stays where it is, so only that is told.
 
 use std::io::Write;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use serde_json::{Value, json};
 use storage::disk::RealDisk;
-use storage::wal;
+use storage::wal::{self, LogSurvey};
 
 use crate::commands::doctor::logs_in;
 use crate::commands::rows::{self, Format};
@@ -14,6 +16,8 @@ use crate::exit::Exit;
 
 const SHOWN: [&str; 8] = ["segment", "first", "last", "records", "marks", "used_bytes", "bytes", "state"];
 const SPARE: [&str; 3] = ["marks", "used_bytes", "bytes"];
+/// Times that a log is read whose trouble is another one each time.
+const LOOKS: usize = 5;
 
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  alluvium inspect wal ./alluvium-data\n  alluvium inspect wal ./alluvium-data/shards/0/wal")]
@@ -40,7 +44,7 @@ pub(super) fn run(args: &WalArgs) -> anyhow::Result<()> {
     let mut rows = Vec::new();
     let mut damage = Vec::new();
     for log in &logs {
-        let survey = wal::survey(&RealDisk, log)?;
+        let survey = settled(log, || wal::survey(&RealDisk, log))?;
         rows.extend(survey.segments.iter().filter(|s| only.as_ref().is_none_or(|only| only.file_name() == s.path.file_name())).map(row));
         damage.extend(survey.damage);
     }
@@ -53,6 +57,21 @@ pub(super) fn run(args: &WalArgs) -> anyhow::Result<()> {
         0 => Ok(()),
         n => Err(Exit::Failed(format!("{n} of {} logs are damaged", logs.len())).into()),
     }
+}
+
+/// The first survey that finds nothing wrong, or the same as the one before it.
+fn settled(log: &Path, mut survey: impl FnMut() -> storage::Result<LogSurvey>) -> anyhow::Result<LogSurvey> {
+    let mut before = None;
+    for _ in 0..LOOKS {
+        let found = survey();
+        let trouble = found.as_ref().map_or_else(Some, |found| found.damage.as_ref()).map(ToString::to_string);
+        if trouble.is_none() || trouble == before {
+            return Ok(found?);
+        }
+        before = trouble;
+    }
+    let why = format!("{} changes faster than it is read: try again, or stop its node and run 'alluvium doctor'", log.display());
+    Err(Exit::Failed(why).into())
 }
 
 fn row(segment: &wal::SegmentSurvey) -> Value {
@@ -69,4 +88,25 @@ fn row(segment: &wal::SegmentSurvey) -> Value {
         "torn_bytes": segment.torn_bytes,
         "state": if segment.torn_bytes > 0 { "torn tail" } else { "whole" },
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_damage_that_stays_in_its_place_is_told() {
+        let told = |places: &[Option<u64>]| {
+            let mut places = places.iter();
+            let survey = || {
+                let damage = places.next().unwrap().map(|at| storage::Error::Corrupt { path: "wal".into(), at, what: "bad".to_owned() });
+                Ok(LogSurvey { segments: Vec::new(), hard_state: None, damage })
+            };
+            settled(Path::new("wal"), survey).map(|survey| survey.damage.is_some()).ok()
+        };
+        assert_eq!(told(&[None]), Some(false));
+        assert_eq!(told(&[Some(1), Some(2), None]), Some(false));
+        assert_eq!(told(&[Some(1), Some(2), Some(2)]), Some(true));
+        assert_eq!(told(&[1, 2, 3, 4, 5].map(Some)), None);
+    }
 }
