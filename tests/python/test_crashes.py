@@ -1,12 +1,14 @@
 """A node that is killed keeps what it acknowledged; two nodes never share a directory."""
 
 import json
+import re
 import socket
+import subprocess
 import threading
 
 import pytest
 
-from conftest import PATIENCE_S, Server
+from conftest import PATIENCE_S, PROGRAM, Server
 
 
 def test_kill_9_while_writing_loses_no_acknowledged_row(server):
@@ -27,7 +29,7 @@ def test_kill_9_while_writing_loses_no_acknowledged_row(server):
                 return
             if status == 204:
                 acknowledged.update((f"w{writer}", i) for i in batch)
-                if len(acknowledged) >= 20_000:
+                if len(acknowledged) >= acknowledged_before + 20_000:
                     enough.set()
 
     for kills in range(2):
@@ -49,6 +51,32 @@ def test_kill_9_while_writing_loses_no_acknowledged_row(server):
         assert acknowledged <= set(found), "acknowledged rows are lost"
         assert set(found) <= attempted, "rows are invented"
         assert all(row["ns"] == row["n"] + 1 for row in rows), "rows are altered"
+
+
+def test_the_fleet_verifies_after_kills_amid_flushes_and_compactions(tmp_path):
+    server = Server(tmp_path / "data", "--shards", 2, "--flush-bytes", "1MiB")
+    # The fleet knows one address.
+    server.command[server.command.index("--listen") + 1] = f"127.0.0.1:{server.port}"
+    fleet = subprocess.Popen([PROGRAM, "simulate", "--url", server.url, "--devices", "1000", "--points", "200000", "--batch", "500", "--verify"],
+                             stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+    try:
+        kills = 0
+        while kills < 3 and fleet.poll() is None:
+            if rows_taken(server) >= 40_000:
+                server.kill()
+                server.start()
+                kills += 1
+        said = fleet.communicate(timeout=5 * PATIENCE_S)[0]
+        assert kills > 0 and fleet.returncode == 0 and "lost 0 · invented 0 · altered 0 · doubled 0" in said, said
+        assert server.sql("SELECT count(*) AS n FROM system.files")[0]["n"] > 0
+    finally:
+        fleet.kill()
+        server.kill()
+
+
+def rows_taken(server):
+    """Since it was started."""
+    return float(re.search(r"^alluvium_ingest_lines_total (\S+)", server.request("/metrics")[2].decode(), re.MULTILINE)[1])
 
 
 def test_half_an_answer_of_a_killed_node_is_not_taken_for_the_whole(server):

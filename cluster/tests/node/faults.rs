@@ -9,12 +9,12 @@ use futures::future::join_all;
 
 use super::*;
 
-/// Fails the n-th I/O after the node is up, for every third n until none is left to fail. Log and shard try each of their
+/// Fails the n-th I/O after the node is up, for every n until none is left to fail. Log and shard try each of their
 /// own (`storage/tests`); here it is about what the node makes of it.
 #[tokio::test]
 async fn whichever_io_fails_what_was_acknowledged_is_there_and_nothing_is_invented() {
     let mut fired = 0;
-    for n in (1..).step_by(3) {
+    for n in 1.. {
         let disk = FaultyDisk::new(n);
         let (node, table) = start_with_table(&disk).await;
         let before = disk.ios();
