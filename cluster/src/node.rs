@@ -18,7 +18,7 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use model::{Catalog, NodeId, ShardId, Timestamp};
 use storage::{Outcome, View};
 use tokio::runtime::Runtime;
@@ -87,8 +87,9 @@ pub struct Cluster {
 
 impl Cluster {
     /// Opens or founds the node's groups and replays their logs; ready when it returns.
-    pub async fn start(options: ClusterOptions) -> Result<Arc<Cluster>> {
-        start::start(options).await
+    pub fn start(options: ClusterOptions) -> BoxFuture<'static, Result<Arc<Cluster>>> {
+        // Boxed, and no `async fn`: one of these is compiled anew by each crate that awaits it, here with all of openraft.
+        Box::pin(start::start(options))
     }
 
     /// Runs something beside the groups: never anything that blocks.

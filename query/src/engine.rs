@@ -15,6 +15,7 @@ use datafusion::execution::disk_manager::{DiskManagerBuilder, DiskManagerMode};
 use datafusion::execution::memory_pool::{FairSpillPool, TrackConsumersPool};
 use datafusion::execution::object_store::ObjectStoreUrl;
 use datafusion::execution::runtime_env::RuntimeEnvBuilder;
+use futures::future::BoxFuture;
 use model::{NodeId, Timestamp};
 use serde::{Deserialize, Serialize};
 use tokio::runtime::{Handle, Runtime};
@@ -255,8 +256,9 @@ impl Engine {
     }
 
     /// Runs one statement, on this node and on those that it needs. Returns once its first rows are there.
-    pub async fn run(&self, database: &str, sql: &str, options: RunOptions) -> Result<Answer> {
-        self.start(database, sql, options, (self.inner.options.clock)(), Reach::Cluster).await
+    pub fn run<'a>(&'a self, database: &'a str, sql: &'a str, options: RunOptions) -> BoxFuture<'a, Result<Answer>> {
+        // Boxed, and no `async fn`: one of these is compiled anew by each crate that awaits it, here with all of the planner.
+        Box::pin(self.start(database, sql, options, (self.inner.options.clock)(), Reach::Cluster))
     }
 
     /// Runs a statement for another node that found all of it to be here.

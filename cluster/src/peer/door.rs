@@ -21,6 +21,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::stream;
 use http::{HeaderMap, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, Limited, StreamBody};
@@ -138,7 +139,12 @@ impl PeerDoor {
     }
 
     /// Answers one request.
-    pub async fn answer(&self, request: Request<Incoming>) -> Response<PeerBody> {
+    pub fn answer(&self, request: Request<Incoming>) -> BoxFuture<'_, Response<PeerBody>> {
+        // Boxed, so that it is compiled once: see `Cluster::start`.
+        Box::pin(self.admit_and_route(request))
+    }
+
+    async fn admit_and_route(&self, request: Request<Incoming>) -> Response<PeerBody> {
         let asker = match self.admit(request.headers()) {
             Ok(asker) => asker,
             Err(refusal) => return refusal,

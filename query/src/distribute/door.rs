@@ -23,6 +23,7 @@ use std::task::Poll;
 use bytes::Bytes;
 use cluster::peer::{PeerBody, whole};
 use datafusion::physical_plan::ExecutionPlan;
+use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt};
 use http::{HeaderMap, Request, Response, StatusCode};
 use http_body_util::{BodyExt, BodyStream, Limited, StreamBody};
@@ -80,7 +81,12 @@ impl PeerService {
     }
 
     /// Answers one request of a peer that was admitted.
-    pub async fn answer(&self, request: Request<Incoming>) -> Response<PeerBody> {
+    pub fn answer(&self, request: Request<Incoming>) -> BoxFuture<'_, Response<PeerBody>> {
+        // Boxed, so that it is compiled once: see `Engine::run`.
+        Box::pin(self.route(request))
+    }
+
+    async fn route(&self, request: Request<Incoming>) -> Response<PeerBody> {
         match request.uri().path() {
             QUERIES => return Response::new(whole(serde_json::to_vec(&self.inner().running.seen()).expect("writing to memory"))),
             KILL => return self.kill(request.into_body()).await.unwrap_or_else(|e| refused(&e)),
