@@ -413,3 +413,31 @@ async fn a_query_that_may_run_on_a_lost_node_is_not_said_to_have_ended() {
     assert!(fleet.node(1).ask("SHOW QUERIES").await.contains(&kills[2]), "those of the others are shown");
     fleet.end().await;
 }
+
+/// Asked as a query's node asks, because nothing else can lose a connection just between two scans.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_has_lost_a_querys_read_points_takes_no_new_ones() {
+    let fleet = Fleet::start(&["storage", "query"], 1, 1).await;
+    let storage = fleet.node(0).cluster.node_id();
+    let visit = async |visited: bool| {
+        let mut request = http::Request::post("/query/v1/visit").header("alluvium-query", "run-1");
+        let head = [
+            ("database", "default"),
+            ("shortcuts", "on"),
+            ("consistency", "linearizable"),
+            ("left-ms", "60000"),
+            ("catalog", "0"),
+            ("now", "0"),
+        ];
+        for (name, value) in head.into_iter().chain(visited.then_some(("visited", &*storage.0.to_string()))) {
+            request = request.header(format!("alluvium-query-{name}"), value);
+        }
+        let request = request.body(cluster::peer::whole("")).unwrap();
+        fleet.node(1).cluster.peers().unwrap().send(storage, cluster::peer::Lane::Plans, request).await.unwrap()
+    };
+    let kept = visit(false).await;
+    assert!(kept.status().is_success() && visit(true).await.status().is_success());
+    drop(kept);
+    fleet.until("the run is known to be lost", || async { visit(true).await.status() == http::StatusCode::SERVICE_UNAVAILABLE }).await;
+    fleet.end().await;
+}

@@ -151,6 +151,22 @@ async fn every_node_answers_as_a_single_one_does() {
     alone.cluster.shutdown().await;
 }
 
+/// Left to itself the engine gives each side of a UNION some of the tasks only, and a stage with a step that runs once a single one.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_scan_reads_all_its_shards_however_many_tasks_its_stage_gets() {
+    let fleet = Fleet::start(&["storage", "storage", "storage", "query"], 3, 1).await;
+    let asked = fleet.node(3);
+    fill(asked).await;
+    let union = "SELECT count(*) AS n FROM (SELECT steps FROM phone WHERE steps >= 0 UNION ALL SELECT pulse FROM watch WHERE pulse > 0)";
+    assert_eq!(asked.ask(union).await, "n\n760\n");
+    let cut = plan(asked, union).await;
+    assert!(["n1", "n2", "n3"].iter().all(|node| cut.matches(&format!("nodes=[{node}]")).count() == 2), "{cut}");
+    // No row of one side is larger than any of the other.
+    let once = "SELECT count(*) AS n FROM phone p FULL JOIN watch w ON p.steps > w.pulse";
+    assert_eq!(asked.ask(once).await, "n\n760\n");
+    fleet.end().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_with_one_core_answer_as_others_do() {
     let alone = Node::start().await;
