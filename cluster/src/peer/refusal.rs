@@ -22,6 +22,7 @@ pub(crate) enum Refusal {
     Busy { what: String, limit: usize },
     DiskFull(String),
     TryAgain(String),
+    Splitting { shard: ShardId },
     ShuttingDown,
     NoMetadataLeader { why: String },
     Stopped { what: String, why: String },
@@ -53,6 +54,7 @@ impl From<&Error> for Refusal {
             Error::Schema(error) => Refusal::Schema(error.clone()),
             Error::Stopped { what, why } => Refusal::Stopped { what: what.clone(), why: why.clone() },
             Error::Storage(full @ storage::Error::DiskFull { .. }) => Refusal::DiskFull(full.to_string()),
+            Error::Storage(storage::Error::Splitting { shard }) => Refusal::Splitting { shard: *shard },
             other if other.kind() == model::ErrorKind::TryAgain => Refusal::TryAgain(other.to_string()),
             other => Refusal::Stopped { what: "a part of a peer".to_owned(), why: other.to_string() },
         }
@@ -69,6 +71,7 @@ impl From<Refusal> for Error {
             Refusal::Busy { what, limit } => Error::Busy { what, limit },
             Refusal::DiskFull(why) => Error::DiskFull(why),
             Refusal::TryAgain(why) => Error::TryAgain(why),
+            Refusal::Splitting { shard } => storage::Error::Splitting { shard }.into(),
             Refusal::ShuttingDown => Error::ShuttingDown,
             Refusal::NoMetadataLeader { why } => Error::NoMetadataLeader { why },
             Refusal::Stopped { what, why } => Error::Stopped { what, why },
@@ -94,5 +97,7 @@ mod tests {
         assert!(matches!(there(&range), Error::TryAgain(_)), "{:?}", there(&range));
         assert!(matches!(there(&full), Error::DiskFull(_)), "{:?}", there(&full));
         assert!(matches!(there(&busy), Error::Busy { .. }), "{:?}", there(&busy));
+        let splitting = there(&storage::Error::Splitting { shard: ShardId(3) }.into());
+        assert!(matches!(splitting, Error::Storage(storage::Error::Splitting { .. })), "{splitting:?}");
     }
 }

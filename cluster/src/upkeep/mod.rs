@@ -37,9 +37,10 @@ use crate::peer::Peers;
 use crate::replica::Replica;
 use crate::{Error, Result};
 
-/// How long FLUSH and COMPACT wait for the end of a split or move that has interrupted them, and the pause before they ask again.
+/// How long FLUSH and COMPACT wait for the end of a split or move that has interrupted them, and the pauses before they ask again.
 const CHANGE_PATIENCE: Duration = Duration::from_secs(30);
-const ASK_AGAIN: Duration = Duration::from_millis(50);
+const ASK_AGAIN_FIRST: Duration = Duration::from_millis(20);
+const ASK_AGAIN_LONGEST: Duration = Duration::from_secs(1);
 /// A log of this many times a memtable's bytes is let go of even if its memtable is small (retries, retention entries).
 const SEAL_AT_LOGS: u64 = 4;
 /// How often a thread looks by itself.
@@ -217,25 +218,28 @@ impl Cluster {
 
     /// Has a shard's leader do a chore, and again where a split or a move came between: done twice, a chore changes nothing.
     async fn upkeep(&self, shard: ShardId, chore: Chore, table: Option<TableId>) -> Result<()> {
-        let mut until = None;
+        let (mut until, mut pause) = (None, ASK_AGAIN_FIRST);
         loop {
-            match self.upkeep_at_leader(shard, chore, table).await {
-                Err(error) if self.has_come_between(&error) && Instant::now() < *until.get_or_insert(Instant::now() + CHANGE_PATIENCE) => {
-                    tracing::debug!(%shard, %error, chore = chore.name(), "it is asked for again");
-                    tokio::time::sleep(ASK_AGAIN).await;
-                }
-                done => return done,
+            let Err(error) = self.upkeep_at_leader(shard, chore, table).await else { return Ok(()) };
+            if Instant::now() >= *until.get_or_insert(Instant::now() + CHANGE_PATIENCE) || !self.has_changed(shard, &error).await {
+                return Err(error);
             }
+            tracing::debug!(%shard, %error, chore = chore.name(), "it is asked for again");
+            tokio::time::sleep(pause).await;
+            pause = (pause * 2).min(ASK_AGAIN_LONGEST);
         }
     }
 
     /// Whether a chore failed because its shard is being split or has another leader, rather than none.
-    fn has_come_between(&self, error: &Error) -> bool {
+    async fn has_changed(&self, shard: ShardId, error: &Error) -> bool {
         match error {
             Error::Storage(storage::Error::Splitting { .. }) => true,
-            // Another node tells of a split as of anything that passes; a replica that moves away shuts down.
-            Error::TryAgain(_) | Error::NotHere { .. } | Error::PeerFailed { .. } | Error::Unknown { .. } | Error::ShuttingDown => {
-                self.peers.is_some()
+            // A replica that moves away shuts down.
+            Error::NotHere { .. } | Error::PeerFailed { .. } | Error::Unknown { .. } | Error::ShuttingDown if self.peers.is_some() => {
+                match self.find_leader(shard).await {
+                    Some(leader) => self.in_reach(leader).await,
+                    None => false,
+                }
             }
             _ => false,
         }
@@ -387,7 +391,7 @@ impl Work {
 
     /// Takes note of a failure; how long to wait before it is tried again.
     fn failed(&self, chore: Chore, error: &Error, before: Option<Duration>) -> Duration {
-        if matches!(error, Error::ShuttingDown) {
+        if matches!(error, Error::ShuttingDown | Error::Storage(storage::Error::Splitting { .. })) {
             return RETRY_FIRST;
         }
         match chore {

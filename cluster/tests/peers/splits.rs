@@ -82,15 +82,15 @@ async fn a_compaction_that_meets_a_split_waits_for_it_and_leaves_each_row_once()
             world.node(0).flush(None).await.unwrap();
         }
         let child = world.node(1).split(ShardId(shard), None).await.unwrap();
-        loop {
+        // One after the other, from before the split's first step to after its last.
+        wait("a compaction that began after the split", || async {
             let is_split = world.node(asked).shard_map().range_of_shard(child).is_some();
             world.node(asked).compact(None).await.unwrap();
             let files = world.node(asked).figures_of_files().await.unwrap().1;
             assert_eq!(files.iter().map(|(_, file)| file.rows).sum::<u64>(), rows.len() as u64);
-            if is_split {
-                break;
-            }
-        }
+            is_split.then_some(())
+        })
+        .await;
         world.split_is_done(ShardId(shard), child).await;
     }
     assert_eq!(world.rows(&table).await, rows);
