@@ -190,9 +190,18 @@ impl Client {
 
     /// Sends SQL; the answer's body is the rows in `format`.
     pub async fn sql(&self, sql: &str, format: &str) -> Result<Response<Incoming>, Error> {
+        self.ask(sql, format, "").await
+    }
+
+    /// The same, content with what the node has heard of: it answers also while the cluster decides nothing.
+    pub async fn stale_sql(&self, sql: &str, format: &str) -> Result<Response<Incoming>, Error> {
+        self.ask(sql, format, "stale").await
+    }
+
+    async fn ask(&self, sql: &str, format: &str, consistency: &str) -> Result<Response<Incoming>, Error> {
         // What is empty counts as absent.
         let timeout = self.timeout.map(|timeout| format!("{}ms", timeout.as_millis().max(1))).unwrap_or_default();
-        let parameters = [("db", self.db.as_str()), ("format", format), ("timeout", &timeout)];
+        let parameters = [("db", self.db.as_str()), ("format", format), ("timeout", &timeout), ("consistency", consistency)];
         // Figures of a long answer come after its rows, to those who say that they read them.
         let headers = [("content-type", "application/sql"), ("te", "trailers")];
         self.send(Method::POST, "/sql", &parameters, &headers, sql.to_owned()).await

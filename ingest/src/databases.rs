@@ -7,11 +7,13 @@
 //! ```
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use cluster::Permission;
 use http::StatusCode;
+use model::Catalog;
 use model::schema::check_database_name;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -21,6 +23,9 @@ use crate::body::read_small;
 use crate::error::Error;
 use crate::http::{access_of, id_of, json_value, parameter, refusal};
 use crate::request::{Dialect, check_encoding};
+
+/// How long a client that connects waits for the newest list of databases.
+const NEWEST_WITHIN: Duration = Duration::from_secs(1);
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -66,14 +71,19 @@ pub(crate) async fn create_database(State(ingest): State<Arc<Ingest>>, request: 
     }
 }
 
+/// The catalog for a list that clients ask for before they write: the newest, or this node's where the metadata group does not answer
+/// soon, because writes to known tables do without it.
+pub(crate) async fn catalog_to_connect(ingest: &Ingest) -> Arc<Catalog> {
+    if !matches!(tokio::time::timeout(NEWEST_WITHIN, ingest.cluster.refresh()).await, Ok(Ok(()))) {
+        tracing::info!("databases are listed as this node knew them last: the metadata group does not answer");
+    }
+    ingest.cluster.catalog()
+}
+
 /// Those that its asker may do something with.
 pub(crate) async fn list_databases(State(ingest): State<Arc<Ingest>>, request: Request) -> Response {
-    let (access, id) = (access_of(&request), id_of(&ingest, &request));
-    // Another node may have made one just now.
-    if let Err(error) = ingest.cluster.refresh().await {
-        return refusal("a request for the databases", Dialect::InfluxV3, &error.into(), id);
-    }
-    let catalog = ingest.cluster.catalog();
+    let access = access_of(&request);
+    let catalog = catalog_to_connect(&ingest).await;
     let seen = catalog.databases.keys().filter(|name| access.only_database().is_none_or(|only| only == *name));
     let names: Vec<Value> = seen.map(|name| json!({"iox::database": name})).collect();
     json_value(StatusCode::OK, &Value::Array(names))

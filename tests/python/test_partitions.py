@@ -72,12 +72,14 @@ def test_only_the_side_with_a_majority_writes_and_nothing_is_lost(cluster):
         # No shard is read for these, and the few have not heard of the new table.
         cluster.until(lambda a: a[0] == 204, "ingest-2", "/write?db=default", "newer,device_id=d v=1i 1")
         lists = [pool.submit(cluster.ask, "query-1", "/sql", "SHOW TABLES"),
+                 pool.submit(cluster.ask, "query-1", "/sql", "SHOW COLUMNS FROM newer"),
                  pool.submit(cluster.ask, "ingest-1", "/query?q=SHOW+MEASUREMENTS")]
         write_until_kept("ingest-3", range(300, 400))
         assert not written.result(), "a minority has acknowledged"
         assert asked.result()[0] == 503
-        assert [one.result()[0] for one in lists] == [503, 503]
+        assert [one.result()[0] for one in lists] == [503] * 3
     assert cluster.ask("query-1", "/sql?consistency=stale", "SHOW TABLES")[0] == 200
+    assert cluster.ask("ingest-1", "/query?q=SHOW+DATABASES")[0] == 200, "clients connect by it"
     cluster.heal()
     write_until_kept("ingest-1", range(400, 500))
     for node in ["query-1", "query-2"]:

@@ -11,10 +11,11 @@ use model::schema::{DEFAULT_DATABASE, check_database_name};
 use serde_json::{Value, json};
 
 use super::answers::Answers;
-use super::statement::Statement;
+use super::statement::{Show, Statement};
 use crate::Ingest;
 use crate::answer;
 use crate::body::read_small;
+use crate::databases::catalog_to_connect;
 use crate::error::Error;
 use crate::http::{access_of, id_of, json_answer, json_value, refusal, text_of};
 use crate::request::{Dialect, check_encoding, is_default_policy};
@@ -45,12 +46,6 @@ pub(crate) async fn query(State(ingest): State<Arc<Ingest>>, request: Request) -
         {
             return refuse(&forbidden.into());
         }
-    }
-    // What another node has acknowledged may have brought a table that this one has not heard of yet.
-    if statements.iter().any(|statement| !matches!(statement, Statement::CreateDatabase { .. }))
-        && let Err(error) = ingest.cluster.refresh().await
-    {
-        return refuse(&error.into());
     }
     let mut answers = Answers::new(ingest.ask_sql.get(), access.clone());
     let mut results = Vec::with_capacity(statements.len());
@@ -122,10 +117,17 @@ async fn run(
             }
             Ok(Vec::new())
         }
-        Statement::ShowDatabases => answers.databases(&ingest.cluster.catalog()).map_err(Failed::Statement),
+        Statement::ShowDatabases => answers.databases(&*catalog_to_connect(ingest).await).map_err(Failed::Statement),
         Statement::Show { database: on, asked } => {
             let database = on.as_deref().unwrap_or(database);
-            let catalog = ingest.cluster.catalog();
+            let catalog = match asked.what {
+                Show::RetentionPolicies => catalog_to_connect(ingest).await,
+                _ => {
+                    // What another node has acknowledged may have brought a table that this one has not heard of yet.
+                    ingest.cluster.refresh().await.map_err(|error| Failed::Request(error.into()))?;
+                    ingest.cluster.catalog()
+                }
+            };
             answers.show(&catalog, database, &asked).await.map_err(Failed::Statement)
         }
     }

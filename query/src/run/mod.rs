@@ -143,7 +143,10 @@ impl Question {
             }
             Some(Command::Show { sql, of }) => {
                 access.check(Permission::Read, Some(&self.database))?;
-                of.map_or(Ok(()), |of| of.check(&scope.catalog))?;
+                if let Some(of) = of {
+                    Box::pin(self.refuse_old_catalog(scope)).await?;
+                    of.check(&scope.catalog)?;
+                }
                 let tokens = limits::tokens(&sql, self.engine.options.max_sql_bytes)?;
                 self.execute(scope, &sql, &tokens).await
             }
@@ -160,11 +163,11 @@ impl Question {
     /// The steps of every question: a plan, the nodes of its shards, the rows. What many questions do not need is boxed: the whole
     /// task would be as large, and is moved several times.
     async fn execute(&self, scope: &Arc<Scope>, sql: &str, tokens: &[TokenWithSpan]) -> Result<Rows> {
-        if !is_readable(&scope.catalog, &self.database) {
-            return Err(Error::NoDatabase { name: self.database.to_string() });
-        }
         if is_asked_about(tokens, &self.database) {
             Box::pin(self.refuse_old_catalog(scope)).await?;
+        }
+        if !is_readable(&scope.catalog, &self.database) {
+            return Err(Error::NoDatabase { name: self.database.to_string() });
         }
         let is_usual = scope.shortcuts == Shortcuts::On && scope.batch_rows == scope::BATCH_ROWS;
         let keeps = is_usual && self.options.parameters.is_empty();
@@ -216,7 +219,8 @@ impl Question {
         if scope.consistency == Consistency::Stale || self.has_refreshed.load(Ordering::Relaxed) {
             return Ok(());
         }
-        scope.cluster.refresh().await?;
+        let unknown = |e| Error::Later { why: format!("{e}; with consistency=stale this node lists what it has heard of") };
+        scope.cluster.refresh().await.map_err(unknown)?;
         self.has_refreshed.store(true, Ordering::Relaxed);
         match scope.cluster.catalog().version > scope.catalog.version {
             true => Err(Error::StaleSchema { message: "there are newer tables or columns than the statement has seen".to_owned() }),

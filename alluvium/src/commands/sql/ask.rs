@@ -106,9 +106,9 @@ pub(in crate::commands) async fn ask(client: &Client, sql: &str, look: Look, out
     Ok(Answered { rows: rows.or(told.rows), took: started.elapsed(), told, all_shards: None })
 }
 
-/// Asks for few rows, for the program's own use.
+/// Asks for few rows, for the program's own use: names that the node knows of.
 pub(super) async fn rows_of(client: &Client, sql: &str) -> anyhow::Result<Vec<RecordBatch>> {
-    let mut body = client.sql(sql, Format::Arrow.name()).await?.into_body();
+    let mut body = client.stale_sql(sql, Format::Arrow.name()).await?.into_body();
     let mut batches = Vec::new();
     read_batches(&mut body, &mut Told::default(), |batch| {
         batches.push(batch);
