@@ -18,7 +18,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use cluster::{Cluster, NodeState};
-use futures::future::{join_all, try_join};
+use futures::future::join_all;
 use http::StatusCode;
 use ingest::RequestId;
 use model::{NodeId, ShardId};
@@ -81,13 +81,15 @@ async fn status_of_cluster(cluster: &Cluster) -> Status {
     let infos = cluster.nodes();
     let names: BTreeMap<NodeId, &str> = infos.iter().map(|info| (info.id, info.name.as_str())).collect();
     let answers = join_all(infos.iter().map(|info| async { info.state != NodeState::Gone && cluster.is_alive(info.id).await }));
-    let decides = tokio::time::timeout(DECIDES_WITHIN, try_join(cluster.refresh(), cluster.metadata_voters()));
-    let (answers, (shards, _), decides) = tokio::join!(answers, cluster.figures(), decides);
+    let decides = tokio::time::timeout(DECIDES_WITHIN, cluster.refresh());
+    let voters = tokio::time::timeout(DECIDES_WITHIN, cluster.metadata_voters());
+    let (answers, (shards, _), decides, voters) = tokio::join!(answers, cluster.figures(), decides, voters);
     let name_of = |node: &NodeId| names.get(node).map_or_else(|| node.to_string(), |name| (*name).to_owned());
-    let (metadata_voters, undecided) = match decides {
-        Ok(Ok(((), voters))) => (voters.iter().map(name_of).collect(), None),
-        Ok(Err(error)) => (Vec::new(), Some(error.to_string())),
-        Err(_) => (Vec::new(), Some("the metadata group has no leader that a majority of it hears".to_owned())),
+    let metadata_voters = voters.ok().and_then(Result::ok).map(|voters| voters.iter().map(name_of).collect());
+    let undecided = match decides {
+        Ok(Ok(())) => None,
+        Ok(Err(error)) => Some(error.to_string()),
+        Err(_) => Some("the metadata group has no leader that a majority of it hears".to_owned()),
     };
     let mut nodes: Vec<NodeStatus> = infos
         .iter()

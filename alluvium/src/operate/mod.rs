@@ -16,9 +16,9 @@ pub struct Status {
     pub nodes: Vec<NodeStatus>,
     /// Its shards.
     pub shards: Vec<ShardStatus>,
-    /// The nodes that vote in the metadata group; none while it is undecided.
+    /// The nodes that vote in the metadata group, where its leader has told.
     #[serde(default)]
-    pub metadata_voters: Vec<String>,
+    pub metadata_voters: Option<Vec<String>>,
     /// Why nothing new can be decided, if nothing can: no table, column, database, token or move.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub undecided: Option<String>,
@@ -180,7 +180,7 @@ impl Status {
 
     /// Whether nobody would miss a node: it holds no shard, and is known not to vote in the metadata group.
     pub fn does_without(&self, name: &str) -> bool {
-        self.held_by(name).next().is_none() && self.undecided.is_none() && !self.metadata_voters.iter().any(|voter| voter == name)
+        self.held_by(name).next().is_none() && self.metadata_voters.as_ref().is_some_and(|voters| voters.iter().all(|voter| voter != name))
     }
 
     /// Shards that a node still holds, leads or should hold.
@@ -224,7 +224,7 @@ mod tests {
             stopped: None,
         };
         let nodes = ["a", "b", "c", "d"].map(|n| node(n, "storage", "active")).to_vec();
-        Status { cluster: String::new(), nodes, shards: vec![shard], metadata_voters: vec!["a".to_owned()], undecided: None }
+        Status { cluster: String::new(), nodes, shards: vec![shard], metadata_voters: Some(vec!["a".to_owned()]), undecided: None }
     }
 
     #[test]
@@ -294,7 +294,7 @@ mod tests {
     fn a_node_without_shards_is_needed_while_it_may_vote_for_the_metadata() {
         let mut status = status(&["b", "c"]);
         assert_eq!(["a", "b", "d"].map(|node| status.does_without(node)), [false, false, true]);
-        status.undecided = Some("no leader".to_owned());
+        status.metadata_voters = None;
         assert!(!status.does_without("d"));
     }
 

@@ -327,7 +327,7 @@ pub(super) async fn drain(args: DrainArgs) -> anyhow::Result<()> {
     if !args.wait {
         return Ok(writeln!(err, "{} gives away what it holds: 'alluvium cluster status' shows how far it is", args.node)?);
     }
-    let mut bar: Option<ProgressBar> = None;
+    let (mut bar, mut told) = (None::<ProgressBar>, None);
     loop {
         let status = status_at(&client).await?;
         let left = status.held_by(&args.node).count() as u64;
@@ -342,6 +342,11 @@ pub(super) async fn drain(args: DrainArgs) -> anyhow::Result<()> {
             bar.finish_and_clear();
             return Ok(writeln!(err, "{} holds nothing any more: it can be taken out", args.node)?);
         }
+        let waits_for = status.undecided.or_else(|| (left == 0).then(|| format!("{} has yet to leave the metadata group", args.node)));
+        if let Some(why) = waits_for.as_ref().filter(|_| waits_for != told) {
+            bar.suspend(|| writeln!(err, "waiting: {why}"))?;
+        }
+        told = waits_for;
         tokio::time::sleep(LOOK_AGAIN).await;
     }
 }
