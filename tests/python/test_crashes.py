@@ -5,6 +5,7 @@ import re
 import socket
 import subprocess
 import threading
+import time
 
 import pytest
 
@@ -60,8 +61,11 @@ def test_the_fleet_verifies_after_kills_amid_flushes_and_compactions(tmp_path):
     fleet = subprocess.Popen([PROGRAM, "simulate", "--url", server.url, "--devices", "1000", "--points", "200000", "--batch", "500", "--verify"],
                              stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
     try:
-        kills = 0
+        kills, end = 0, time.monotonic() + 5 * PATIENCE_S
         while kills < 3 and fleet.poll() is None:
+            assert time.monotonic() < end, "the fleet does not get on"
+            # Nothing tells from outside how far it is: it is looked at again and again.
+            time.sleep(0.02)
             if rows_taken(server) >= 40_000:
                 server.kill()
                 server.start()
