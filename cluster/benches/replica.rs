@@ -2,8 +2,8 @@
 //!
 //! `cargo bench -p cluster --bench replica [-- SECONDS]`. Two loads, 64 writers each that wait for their answer: parts of one
 //! row (a bare device) and parts of 5,000 rows (a gateway). `direct` is one thread that does what a replica does (take
-//! all that waits, encode, append, sync, apply, answer) on `storage::wal` and `storage::Shard`, and never flushes. CPU is
-//! the whole process's, clients included.
+//! all that waits, encode, append, sync, apply, answer) on `storage::wal` and `storage::Shard`. Neither path flushes, so a
+//! run holds all its rows in memory: some gigabytes. CPU is the whole process's, clients included.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -22,7 +22,8 @@ use tokio::sync::oneshot;
 
 const WRITERS: u64 = 64;
 const NOW: Timestamp = Timestamp(1_780_000_000_000_000_000);
-const FLUSH_BYTES: usize = 64 << 20;
+/// More than a run writes.
+const FLUSH_BYTES: usize = 64 << 30;
 const LAST_ROWS_BYTES: usize = 16 << 20;
 
 #[global_allocator]
