@@ -212,8 +212,8 @@ def test_a_node_that_is_drained_under_load_holds_nothing_any_more_and_nothing_is
 def test_a_drained_node_that_only_voted_for_the_metadata_is_not_missed(tmp_path):
     cluster = DevCluster(tmp_path / "c", "--storage", "2", "--replicas", "1", "--shards", "1")
     try:
+        cluster.wait("both vote", lambda: sorted(cluster.status()["metadata_voters"] or []) == cluster.of_role("storage"))
         status = cluster.status()
-        assert sorted(status["metadata_voters"]) == cluster.of_role("storage")
         [empty] = set(cluster.of_role("storage")) - set(status["shards"][0]["placed"])
         cluster.operate("drain", empty, "--wait")
         cluster.kill(empty)
