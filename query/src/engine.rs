@@ -28,7 +28,7 @@ use crate::begun::Begun;
 use crate::command;
 use crate::distribute::visits::Visits;
 use crate::distribute::whole::WentWhole;
-use crate::distribute::{self, PeerService, Worker};
+use crate::distribute::{self, OlderNodes, PeerService, Worker};
 use crate::error::Error;
 use crate::metrics::Metrics;
 use crate::panics::{self, Until};
@@ -183,6 +183,7 @@ pub(crate) struct Inner {
     pub sessions: Sessions,
     pub plans: PlanCache,
     pub went_whole: WentWhole,
+    pub older_nodes: Arc<OlderNodes>,
     pub metrics: Metrics,
     /// Runs of queries that have work here.
     pub visits: Visits,
@@ -231,6 +232,7 @@ impl Engine {
             running: Running::new(after, options.max_concurrent, options.max_concurrent_per_token, metrics.clone()),
             plans: PlanCache::default(),
             went_whole: WentWhole::default(),
+            older_nodes: Arc::default(),
             visits: Visits::default(),
             cluster,
             options,

@@ -3,7 +3,7 @@
 //! Making a session registers some 300 functions and rules, so one is made per database and copied for each query.
 
 use std::collections::HashMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use async_trait::async_trait;
 use chrono::DateTime;
@@ -46,13 +46,16 @@ pub(crate) struct Sessions {
     env: Arc<RuntimeEnv>,
     partitions: usize,
     bare: SessionConfig,
+    /// A session of which only the functions are used.
+    functions: OnceLock<SessionState>,
     made: Mutex<HashMap<(Arc<str>, Shortcuts), SessionState>>,
 }
 
 impl Sessions {
     pub(crate) fn new(env: Arc<RuntimeEnv>, threads: usize) -> Sessions {
         let partitions = threads.max(MIN_PARTITIONS);
-        Sessions { env, partitions, bare: SessionConfig::new().with_target_partitions(partitions), made: Mutex::default() }
+        let bare = SessionConfig::new().with_target_partitions(partitions);
+        Sessions { env, partitions, bare, functions: OnceLock::new(), made: Mutex::default() }
     }
 
     /// The session of one query.
@@ -69,6 +72,14 @@ impl Sessions {
         let mut state = self.base(&"".into(), Shortcuts::On);
         *state.config_mut() = config;
         state
+    }
+
+    /// What a task that another node has sent is read and run with.
+    pub(crate) fn task_context(&self, scope: &Arc<Scope>) -> Arc<TaskContext> {
+        let mut config = self.bare.clone();
+        scope.put_into(&mut config);
+        let functions = self.functions.get_or_init(|| self.make("", Shortcuts::On));
+        Arc::new(TaskContext::from(functions).with_session_config(config))
     }
 
     /// What a plan that is made already needs to run: the scope and the bounds, but no functions.

@@ -1,4 +1,4 @@
-//! Asking another node: to run a statement, to read a shard, to tell its queries or the lines that it refused, to end a query.
+//! Asking another node: to run a statement or a task, to read a shard, to tell its queries or the lines that it refused, to end a query.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,10 +29,14 @@ use crate::told::Told;
 
 /// Runs a statement and answers its rows.
 pub(crate) const RUN: &str = "/query/v1/run";
+/// Runs a stage's task and answers its rows.
+pub(crate) const TASK: &str = "/query/v1/task";
 /// Reads a shard and answers its rows.
 pub(crate) const SCAN: &str = "/query/v1/scan";
-/// Stands in the head of a scan's answer: how old its rows are, in milliseconds. Who has all rows it wants leaves before the end.
+/// Stands in the head of a scan's or a task's answer: how old its rows are, in milliseconds. Who has all rows it wants leaves before the end.
 pub(crate) const LAG: HeaderName = HeaderName::from_static("alluvium-lag-ms");
+/// The same for the rows that a task has scanned until then.
+pub(crate) const SCANNED: HeaderName = HeaderName::from_static("alluvium-rows-scanned");
 /// Keeps a query's read points while the answer, which has nothing in it, is not over.
 pub(crate) const VISIT: &str = "/query/v1/visit";
 /// Tells the queries of a node.
@@ -41,6 +45,9 @@ pub(crate) const QUERIES: &str = "/query/v1/queries";
 pub(crate) const KILL: &str = "/query/v1/kill";
 /// Tells the newest lines that a node has refused, so many at most.
 pub(crate) const REFUSED: &str = "/query/v1/refused";
+
+/// What a node answers to a path that its program does not know.
+pub(crate) const NOT_ASKED: &str = "queries are not asked that";
 
 /// Refused lines that other nodes are asked for, all together.
 const MAX_REFUSED_LINES: usize = 10_000;
@@ -67,10 +74,17 @@ pub(crate) fn lost(cluster: &Cluster, node: NodeId, why: &dyn std::fmt::Display)
 }
 
 async fn post(scope: &Scope, node: NodeId, lane: Lane, path: &str, body: Bytes) -> Result<Response<Incoming>> {
+    unless_refused(scope, node, send(scope, node, lane, path, body).await?).await
+}
+
+async fn send(scope: &Scope, node: NodeId, lane: Lane, path: &str, body: Bytes) -> Result<Response<Incoming>> {
     let peers = scope.cluster.peers().ok_or_else(|| lost(&scope.cluster, node, &"this node is alone"))?;
     let mut request = Request::post(path).body(whole(body)).expect("a path of ours is a path");
     *request.headers_mut() = Head::of(scope).headers();
-    let response = peers.send(node, lane, request).await.map_err(|e| lost(&scope.cluster, node, &e))?;
+    peers.send(node, lane, request).await.map_err(|e| lost(&scope.cluster, node, &e))
+}
+
+async fn unless_refused(scope: &Scope, node: NodeId, response: Response<Incoming>) -> Result<Response<Incoming>> {
     if response.status() == StatusCode::OK {
         return Ok(response);
     }
@@ -96,7 +110,7 @@ pub(crate) async fn scan(scope: Arc<Scope>, node: NodeId, leaf: Leaf) -> Result<
     scope.visit(node).await?;
     let leaf = serde_json::to_vec(&leaf).expect("writing to memory");
     let response = post(&scope, node, Lane::Plans, SCAN, leaf.into()).await?;
-    let lag_ms: Option<u64> = response.headers().get(LAG).and_then(|lag| lag.to_str().ok()?.parse().ok());
+    let lag_ms = figure(&response, &LAG);
     let arriving = Arriving::new(node, name_of(&scope.cluster, node), response.into_body());
     match lag_ms {
         Some(_) => scope.aged(lag_ms),
@@ -109,6 +123,30 @@ pub(crate) async fn scan(scope: Arc<Scope>, node: NodeId, leaf: Leaf) -> Result<
         }
     };
     Ok(rows::stream(arriving, Arc::new(end)))
+}
+
+/// The rows of a task, run by another node; `None`: that has an older program, which does not know the request.
+pub(super) async fn task(scope: Arc<Scope>, node: NodeId, task: Bytes) -> Result<Option<Batches>> {
+    let response = send(&scope, node, Lane::Plans, TASK, task).await?;
+    if response.status() == StatusCode::NOT_FOUND {
+        // A node that starts says the same in other words.
+        let said = Limited::new(response.into_body(), MAX_ANSWER_BYTES).collect().await;
+        return match said.is_ok_and(|said| said.to_bytes() == NOT_ASKED) {
+            true => Ok(None),
+            false => Err(lost(&scope.cluster, node, &"it runs no queries yet")),
+        };
+    }
+    let response = unless_refused(&scope, node, response).await?;
+    let at_first = figure(&response, &SCANNED).unwrap_or(0);
+    scope.figures.scanned(at_first as usize);
+    scope.aged(figure(&response, &LAG));
+    let arriving = Arriving::new(node, name_of(&scope.cluster, node), response.into_body());
+    let end = move |end: &rows::End| scope.figures.scanned(end.rows_scanned.saturating_sub(at_first) as usize);
+    Ok(Some(rows::stream(arriving, Arc::new(end))))
+}
+
+fn figure(response: &Response<Incoming>, name: &HeaderName) -> Option<u64> {
+    response.headers().get(name)?.to_str().ok()?.parse().ok()
 }
 
 /// The answer of a statement, run whole by another node.

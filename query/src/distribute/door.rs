@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! POST /query/v1/run       a statement                  -> its rows
+//! POST /query/v1/task      a stage's task               -> its rows
 //! POST /query/v1/scan      one shard of a scan          -> its rows
 //! POST /query/v1/visit                                  -> nothing, until the query is over
 //! POST /query/v1/queries                                -> the queries that are under way here, and the last ones
@@ -22,7 +23,7 @@ use std::task::Poll;
 
 use bytes::Bytes;
 use cluster::peer::{PeerBody, whole};
-use datafusion::physical_plan::ExecutionPlan;
+use datafusion::physical_plan::{ExecutionPlan, execute_stream};
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt};
 use http::{HeaderMap, Request, Response, StatusCode};
@@ -35,23 +36,24 @@ use tracing::Instrument;
 
 use crate::Result;
 use crate::answer::Task;
-use crate::distribute::calls::{KILL, LAG, QUERIES, REFUSED, RUN, SCAN, Statement, VISIT};
+use crate::distribute::calls::{KILL, LAG, NOT_ASKED, QUERIES, REFUSED, RUN, SCAN, SCANNED, Statement, TASK, VISIT};
 use crate::distribute::head::Head;
-use crate::distribute::leaf::Leaf;
+use crate::distribute::leaf::{Codec, Leaf};
 use crate::distribute::rows::{self, End};
+use crate::distribute::stage;
 use crate::engine::{Consistency, Engine, Inner, RunOptions, Verbs};
 use crate::error::Error;
 use crate::panics::{self, Until};
 use crate::scope::Scope;
-use crate::shard_scan::ShardScanExec;
+use crate::shard_scan::{ScanParts, ShardScanExec};
 use crate::sweep::Wanted;
 use crate::told::Told;
 
 /// Stages of plans.
 const STAGES: &str = "/worker.WorkerService/";
 /// The request that a stage's task lives as long as.
-const TASK: &str = "/worker.WorkerService/CoordinatorChannel";
-/// Bytes of a request that is read whole: a statement, or a scan with a long list of tag values.
+const CHANNEL: &str = "/worker.WorkerService/CoordinatorChannel";
+/// Bytes of a request that is read whole: a statement, or a task or a scan with a long list of tag values.
 const MAX_BODY_BYTES: usize = 64 << 20;
 
 type Stages = BoxCloneSyncService<Request<Incoming>, Response<tonic::body::Body>, Infallible>;
@@ -112,7 +114,7 @@ impl PeerService {
     async fn stage(&self, request: Request<Incoming>) -> Response<PeerBody> {
         // A task's channel is open for as long as its query goes on.
         let guest = match request.uri().path() {
-            TASK => self.enter(request.headers()).await.map(Some),
+            CHANNEL => self.enter(request.headers()).await.map(Some),
             _ => Ok(None),
         };
         let guest = match guest {
@@ -143,6 +145,10 @@ impl PeerService {
         let (head, body) = request.into_parts();
         match head.uri.path() {
             RUN => self.run(Head::read(&head.headers)?, read(body).await?).await,
+            TASK => {
+                let guest = self.enter(&head.headers).await?;
+                panics::noted(guest.scope.run.clone(), self.task(guest, read_bytes(body).await?)).await
+            }
             SCAN => self.scan(self.enter(&head.headers).await?, read(body).await?).await,
             VISIT => {
                 let guest = self.enter(&head.headers).await?;
@@ -152,10 +158,7 @@ impl PeerService {
                 });
                 Ok(Response::new(StreamBody::new(silence).boxed_unsync()))
             }
-            _ => Ok(Response::builder()
-                .status(StatusCode::NOT_FOUND)
-                .body(whole("queries are not asked that"))
-                .expect("a status and a body")),
+            _ => Ok(Response::builder().status(StatusCode::NOT_FOUND).body(whole(NOT_ASKED)).expect("a status and a body")),
         }
     }
 
@@ -185,7 +188,34 @@ impl PeerService {
         let schema = answer.schema().clone();
         let scope = answer.scope().clone();
         let batches = futures::stream::unfold(answer, async |mut answer| answer.next().await.map(|batch| (batch, answer)));
-        rows::answer(self.engine.handle(), &schema, Box::pin(batches), move || figures(&scope)).await.map(Response::new)
+        rows::answer(self.engine.handle(), &schema, Box::pin(batches), 1, move || figures(&scope)).await.map(Response::new)
+    }
+
+    async fn task(&self, guest: Guest, task: Bytes) -> Result<Response<PeerBody>> {
+        let scope = guest.scope.clone();
+        let panics = Until::now(Some(scope.run.clone()));
+        let context = self.inner().sessions.task_context(&scope);
+        let task = Codec { scope: scope.clone() }.decode(&task, &context)?;
+        if scope.consistency == Consistency::Stale {
+            for parts in stage::scans(&task) {
+                take_read_points(&scope, &parts).await?;
+            }
+        }
+        let task = stage::ready(task, &scope, context.memory_pool())?;
+        // Subqueries of the same run may have scanned here before.
+        let before = figures(&scope).rows_scanned;
+        let own_figures = move |scope: &Scope| {
+            let all = figures(scope);
+            End { rows_scanned: all.rows_scanned - before, ..all }
+        };
+        let unless_panicked = futures::stream::poll_fn(move |_| Poll::Ready(panics.none_since().err().map(Err)));
+        let rows = Box::pin(execute_stream(task.clone(), context)?.map_err(Error::from).chain(unless_panicked));
+        let end = move || own_figures(&guest.scope);
+        let mut response = Response::new(rows::answer(self.engine.handle(), &task.schema(), rows, stage::partitions(&task), end).await?);
+        let so_far = own_figures(&scope);
+        response.headers_mut().insert(SCANNED, so_far.rows_scanned.into());
+        response.headers_mut().extend(so_far.lag_ms.map(|lag_ms| (LAG, lag_ms.into())));
+        Ok(response)
     }
 
     async fn scan(&self, guest: Guest, leaf: Leaf) -> Result<Response<PeerBody>> {
@@ -194,11 +224,8 @@ impl PeerService {
         if let Some((shard, node)) = parts.nodes.iter().find(|(_, node)| **node != me) {
             return Err(Error::Elsewhere { shard: *shard, why: format!("shard {shard} was asked of another node than {node}") });
         }
-        // Taken before the rows are asked for, so that their age is known first.
         if guest.scope.consistency == Consistency::Stale {
-            for &shard in &parts.shards {
-                guest.scope.read_point(shard, parts.versions.get(&shard).copied()).await?;
-            }
+            take_read_points(&guest.scope, &parts).await?;
         }
         let lag_ms = guest.scope.lag_ms();
         let scan = ShardScanExec::of(parts, self.inner().cluster.clone());
@@ -211,6 +238,14 @@ impl PeerService {
         }
         Ok(response)
     }
+}
+
+/// Before the rows are asked for, so that their age is known first.
+async fn take_read_points(scope: &Scope, parts: &ScanParts) -> Result<()> {
+    for &shard in &parts.shards {
+        scope.read_point(shard, parts.versions.get(&shard).copied()).await?;
+    }
+    Ok(())
 }
 
 fn figures(scope: &Scope) -> End {
@@ -245,9 +280,15 @@ fn peer_body(body: tonic::body::Body, guest: Option<Guest>, panics: Until) -> Pe
 }
 
 async fn read<T: DeserializeOwned>(body: Incoming) -> Result<T> {
-    let unreadable = |e: &dyn fmt::Display| Error::Engine { message: format!("a peer's request cannot be read: {e}") };
-    let body = Limited::new(body, MAX_BODY_BYTES).collect().await.map_err(|e| unreadable(&e))?.to_bytes();
-    serde_json::from_slice(&body).map_err(|e| unreadable(&e))
+    serde_json::from_slice(&read_bytes(body).await?).map_err(|e| unreadable(&e))
+}
+
+async fn read_bytes(body: Incoming) -> Result<Bytes> {
+    Ok(Limited::new(body, MAX_BODY_BYTES).collect().await.map_err(|e| unreadable(&e))?.to_bytes())
+}
+
+fn unreadable(why: &dyn fmt::Display) -> Error {
+    Error::Engine { message: format!("a peer's request cannot be read: {why}") }
 }
 
 fn refused(e: &Error) -> Response<PeerBody> {

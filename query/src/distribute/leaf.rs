@@ -8,11 +8,15 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use datafusion::arrow::datatypes::Schema;
 use datafusion::common::{DataFusionError, Result};
 use datafusion::execution::TaskContext;
 use datafusion::physical_plan::ExecutionPlan;
-use datafusion_proto::physical_plan::{PhysicalExtensionCodec, PhysicalPlanDecodeContext, PhysicalProtoConverterExtension};
+use datafusion_proto::bytes::{physical_plan_from_bytes_with_proto_converter, physical_plan_to_bytes_with_proto_converter};
+use datafusion_proto::physical_plan::{
+    DeduplicatingProtoConverter, PhysicalExtensionCodec, PhysicalPlanDecodeContext, PhysicalProtoConverterExtension,
+};
 use datafusion_proto::protobuf::PhysicalExprNode;
 use model::{ColumnId, ColumnKind, Epoch, NodeId, ShardId, TableId};
 use prost::Message;
@@ -157,6 +161,18 @@ struct LeafProto {
 #[derive(Debug)]
 pub(crate) struct Codec {
     pub(crate) scope: Arc<Scope>,
+}
+
+impl Codec {
+    /// A plan as bytes.
+    pub(super) fn encode(&self, plan: Arc<dyn ExecutionPlan>) -> Result<Bytes> {
+        physical_plan_to_bytes_with_proto_converter(plan, self, &DeduplicatingProtoConverter::default())
+    }
+
+    /// The plan again; `context` has its functions.
+    pub(super) fn decode(&self, bytes: &[u8], context: &TaskContext) -> Result<Arc<dyn ExecutionPlan>> {
+        physical_plan_from_bytes_with_proto_converter(bytes, context, self, &DeduplicatingProtoConverter::default())
+    }
 }
 
 impl PhysicalExtensionCodec for Codec {

@@ -10,11 +10,13 @@
 //! |---|---|
 //! | `placement` | which node reads which shard, fixed for one run of a query; what to do with a plan |
 //! | `spread` | cut a plan into stages, pin its scans, choose what runs where |
-//! | `channels` | the way of stages to other nodes |
+//! | `gather` | the way of a single stage: one request to each node |
+//! | `channels` | the way of several stages to other nodes |
+//! | `stage` | a stage's task on one node |
 //! | `leaf` | a scan as bytes |
 //! | `head` | what a request between nodes says of its query |
 //! | `visits` | queries of other nodes that have work here: their read points, their end |
-//! | `calls` | asking another node: a whole statement, one scan, its queries, its refused lines |
+//! | `calls` | asking another node: a whole statement, a task, one scan, its queries, its refused lines |
 //! | `whole` | which statements go whole to one node, known by their form |
 //! | `rows` | rows on their way between nodes |
 //! | `door` | what peers ask of this node |
@@ -24,15 +26,18 @@ mod allowed_steps;
 pub(crate) mod calls;
 mod channels;
 pub(crate) mod door;
+mod gather;
 pub(crate) mod head;
 pub(crate) mod leaf;
 pub(crate) mod placement;
 pub(crate) mod rows;
 pub(crate) mod spread;
+mod stage;
 pub(crate) mod visits;
 pub(crate) mod whole;
 
 pub(crate) use datafusion_distributed::Worker;
 pub use door::PeerService;
+pub(crate) use gather::OlderNodes;
 pub(crate) use placement::{Avoid, Course, Placement};
-pub(crate) use spread::{explained, gathered, spread, worker};
+pub(crate) use spread::{Purpose, explained, gathered, spread, worker};

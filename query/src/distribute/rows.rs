@@ -15,7 +15,7 @@ use bytes::Bytes;
 use cluster::peer::PeerBody;
 use datafusion::arrow::array::RecordBatch;
 use datafusion::arrow::datatypes::SchemaRef;
-use futures::{Stream, StreamExt, stream};
+use futures::{Stream, StreamExt, TryStreamExt, stream};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::{Frame, Incoming};
@@ -64,14 +64,27 @@ pub(crate) fn body(on: &Handle, schema: &SchemaRef, rows: Batches, end: impl FnO
     Ok(Sending::new(schema, rows, end, true)?.on_its_way(on))
 }
 
-/// The same for rows of which the first batch, and the second or the end, are there: where that is all, and little, it is one piece that
-/// waits for no other thread.
-pub(crate) async fn answer(on: &Handle, schema: &SchemaRef, rows: Batches, end: impl FnOnce() -> End + Send + 'static) -> Result<PeerBody> {
-    let mut rows = rows.fuse();
-    let (first, second) = (rows.next().await, rows.next().await);
-    let is_little = |batch: &Result<RecordBatch>| batch.as_ref().is_ok_and(|batch| batch.get_array_memory_size() < WORTH_COMPRESSING_BYTES);
-    let is_small = second.is_none() && first.as_ref().is_none_or(is_little);
-    let rows = Box::pin(stream::iter(first.into_iter().chain(second)).chain(rows));
+/// The same, once it is known whether the rows are little and no more than so many `batches`: then it is one piece that waits for no other
+/// thread.
+pub(crate) async fn answer(
+    on: &Handle,
+    schema: &SchemaRef,
+    rows: Batches,
+    batches: usize,
+    end: impl FnOnce() -> End + Send + 'static,
+) -> Result<PeerBody> {
+    // All texts that a batch keeps alive are written, and one of groups keeps those of all groups.
+    let mut rows = rows.map_ok(storage::trimmed).fuse();
+    let (mut first, mut bytes) = (Vec::new(), 0);
+    let is_small = loop {
+        let Some(batch) = rows.next().await else { break true };
+        bytes += batch.as_ref().map_or(WORTH_COMPRESSING_BYTES, RecordBatch::get_array_memory_size);
+        first.push(batch);
+        if first.len() > batches || bytes >= WORTH_COMPRESSING_BYTES {
+            break false;
+        }
+    };
+    let rows = Box::pin(stream::iter(first).chain(rows));
     let mut sending = Sending::new(schema, rows, end, !is_small)?;
     if !is_small {
         return Ok(sending.on_its_way(on));

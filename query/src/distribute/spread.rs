@@ -39,15 +39,12 @@ use crate::distribute::calls::name_of;
 use crate::distribute::channels::{Channels, Urls, url};
 use crate::distribute::head::Head;
 use crate::distribute::leaf::Codec;
-use crate::distribute::{Course, allowed_steps, placement};
+use crate::distribute::{Course, gather, placement, stage};
 use crate::engine::{Consistency, Inner, Shortcuts};
 use crate::error::Error;
 use crate::scope::Scope;
 use crate::shard_scan::{LAG_MS, ROWS_SCANNED, ScanParts, ShardScanExec};
-use crate::stop::checked;
-use crate::stretches::by_stretches;
 use crate::told::Told;
-use crate::wide_rows;
 
 /// How long the end of an answer waits for other nodes' figures; longer where they say how old the answer is.
 const FIGURES_PATIENCE: Duration = Duration::from_millis(200);
@@ -61,6 +58,14 @@ const MAX_COUNTED_ROWS: usize = u32::MAX as usize;
 /// (docs/decisions/0006-queries-over-nodes.md). Of more they do below window functions, which cannot be sent.
 const FEW_NODES: usize = 3;
 
+/// What a plan is cut for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    Run,
+    /// Its stages stay in sight.
+    Show,
+}
+
 /// A plan for several nodes, and the session that it runs in; the plan itself if it has a step that cannot travel. `logical`: what it
 /// was made of, if it may be made anew.
 pub(crate) async fn spread(
@@ -69,12 +74,13 @@ pub(crate) async fn spread(
     session: SessionState,
     plan: Arc<dyn ExecutionPlan>,
     logical: Option<&LogicalPlan>,
+    purpose: Purpose,
 ) -> std::result::Result<(Arc<dyn ExecutionPlan>, SessionState), Error> {
     let (cut, state) = cut(engine, scope, session.clone(), plan.clone()).await?;
     let mut refused = travels(&cut, &state).and_then(|()| sends_windows(&cut));
     if refused.is_ok() {
         match (mixes_without_order(&cut), logical) {
-            (Ok(()), _) => return Ok((cut, state)),
+            (Ok(()), _) => return Ok((on_its_way(engine, scope, cut, &plan, purpose)?, state)),
             (Err(e), None) => refused = Err(e),
             (Err(_), Some(logical)) => {
                 // The same without the order that its scans have: on one node it saves a sort or a hash table, between nodes it is lost.
@@ -84,7 +90,7 @@ pub(crate) async fn spread(
                 let (cut, state) = self::cut(engine, scope, session.clone(), unordered?).await?;
                 refused = travels(&cut, &state).and_then(|()| sends_windows(&cut)).and_then(|()| mixes_without_order(&cut));
                 if refused.is_ok() {
-                    return Ok((cut, state));
+                    return Ok((on_its_way(engine, scope, cut, &plan, purpose)?, state));
                 }
             }
         }
@@ -93,6 +99,24 @@ pub(crate) async fn spread(
         tracing::debug!(error = %e, "the plan cannot travel; its shards are read from afar");
     }
     Ok((plan, session))
+}
+
+/// The stages that were cut of `whole`, on the shortest way that they can take.
+fn on_its_way(
+    engine: &Inner,
+    scope: &Scope,
+    cut: Arc<dyn ExecutionPlan>,
+    whole: &Arc<dyn ExecutionPlan>,
+    purpose: Purpose,
+) -> Result<Arc<dyn ExecutionPlan>> {
+    if scope.shortcuts == Shortcuts::Off || engine.older_nodes.are_about() {
+        return Ok(cut);
+    }
+    let nodes = scope.placement().nodes_of(&placement::shards_of(whole));
+    match (gather::one_partition_a_node(&cut, nodes.len())?, purpose) {
+        (Some(gathering), Purpose::Run) => gather::in_one_request(gathering, &nodes, &engine.older_nodes),
+        (gathering, _) => Ok(gathering.unwrap_or(cut)),
+    }
 }
 
 /// A plan in stages, and the session that it runs in.
@@ -191,12 +215,8 @@ fn travels(plan: &Arc<dyn ExecutionPlan>, session: &SessionState) -> Result<()> 
     if stages.exists(counts_beyond)? {
         return Err(DataFusionError::NotImplemented("a limit of the plan is too large to be sent".to_owned()));
     }
-    let specialized = stages.clone().transform_up(|step| {
-        let variant = step.downcast_ref::<DistributedLeafExec>().map(|leaf| leaf.variants()[0].clone());
-        Ok(variant.map_or_else(|| Transformed::no(step), Transformed::yes))
-    })?;
     let codec = DistributedCodec::new_combined_with_user(session.config());
-    physical_plan_to_bytes_with_proto_converter(specialized.data, &codec, &DeduplicatingProtoConverter::default()).map(|_| ())
+    physical_plan_to_bytes_with_proto_converter(stage::task(stages, 0)?, &codec, &DeduplicatingProtoConverter::default()).map(|_| ())
 }
 
 /// Refuses a plan in which rows of several nodes are mixed by their hash and said to be in order all the same: an aggregate
@@ -283,18 +303,12 @@ pub(crate) fn worker(engine: Weak<Inner>, env: Arc<RuntimeEnv>) -> Worker {
 fn visiting(session: SessionState, scope: &Arc<Scope>, headers: &HeaderMap, pool: Arc<dyn MemoryPool>) -> Result<SessionState> {
     let passed = Head::read(headers).map_err(Error::inside)?.headers();
     let here = scope.clone();
-    let checked = move |event: WorkerPlanRewriteEvent<'_>| {
-        allowed_steps::check(&event.plan)?;
-        let plan = checked(event.plan, &here.stop)?;
-        let plan = if here.shortcuts == Shortcuts::On { by_stretches(plan)? } else { plan };
-        let plan = wide_rows::bounded(plan, here.batch_rows, &pool).map_err(|e| here.fail(e.into()))?;
-        Ok(WorkerPlanRewriteEventResponse::new(plan))
-    };
+    let ready = move |event: WorkerPlanRewriteEvent<'_>| stage::ready(event.plan, &here, &pool).map(WorkerPlanRewriteEventResponse::new);
     let mut session = session
         .with_distributed_channel_resolver(Channels { scope: scope.clone() })
         .with_distributed_user_codec(Codec { scope: scope.clone() })
         .with_distributed_passthrough_headers(passed)?
-        .with_distributed_worker_plan_rewrite_handler(checked);
+        .with_distributed_worker_plan_rewrite_handler(ready);
     scope.put_into(session.config_mut());
     Ok(session)
 }
@@ -315,7 +329,7 @@ pub(crate) async fn explained(
         Course::Here => return Ok(made),
         Course::There(node) => format!("sent whole to {}\n{}", name_of(&scope.cluster, node), display_plan_ascii(plan.as_ref(), false)),
         Course::Spread => {
-            let (plan, _) = spread(engine, scope, session.clone(), plan, Some(&explain.plan)).await?;
+            let (plan, _) = spread(engine, scope, session.clone(), plan, Some(&explain.plan), Purpose::Show).await?;
             display_plan_ascii(plan.as_ref(), false)
         }
     };

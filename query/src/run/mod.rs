@@ -30,7 +30,7 @@ use crate::carry_out::carry_out;
 use crate::catalog::{is_asked_about, is_readable};
 use crate::command::Command;
 use crate::distribute::placement::{only_scans, shards_of};
-use crate::distribute::{Avoid, Course, Placement, calls, explained, spread};
+use crate::distribute::{Avoid, Course, Placement, Purpose, calls, explained, spread};
 use crate::engine::{Consistency, DEFAULT_MAX_LAG, Inner, Partial, RunOptions, Shortcuts, Verbs};
 use crate::error::Error;
 use crate::panics::{self, Until};
@@ -241,7 +241,7 @@ impl Question {
         match course {
             Course::Spread => {
                 let session = session.unwrap_or_else(|| self.engine.sessions.session(scope, &self.engine, self.now));
-                let (plan, session) = Box::pin(spread(&self.engine, scope, session, plan, made_of)).await?;
+                let (plan, session) = Box::pin(spread(&self.engine, scope, session, plan, made_of, Purpose::Run)).await?;
                 let context = session.task_ctx();
                 let plan = wide_rows::bounded(plan, scope.batch_rows, context.memory_pool())?;
                 scope.await_lag();

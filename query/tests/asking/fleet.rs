@@ -6,6 +6,7 @@ use std::time::Duration;
 use cluster::peer::{PeerDoor, PeerSecurity, serve};
 use cluster::{PeerOptions, Roles};
 use model::{NodeId, ShardId};
+use parking_lot::Mutex;
 use query::{PeerService, QueryOptions};
 use tokio::sync::watch;
 
@@ -18,6 +19,26 @@ const PATIENCE: Duration = Duration::from_secs(60);
 pub(crate) struct Fleet {
     nodes: Vec<Option<Node>>,
     closing: Vec<watch::Sender<bool>>,
+    doors: Arc<Doors>,
+}
+
+/// What passes the doors of all nodes' queries.
+#[derive(Default)]
+struct Doors {
+    asked: Mutex<Vec<String>>,
+    /// A path that the nodes do not know.
+    unknown: OnceLock<&'static str>,
+}
+
+impl Doors {
+    fn pass<B>(&self, mut request: http::Request<B>) -> http::Request<B> {
+        let path = request.uri().path().to_owned();
+        if self.unknown.get() == Some(&path.as_str()) {
+            *request.uri_mut() = http::Uri::from_static("/query/v1/of-a-later-program");
+        }
+        self.asked.lock().push(path);
+        request
+    }
 }
 
 impl Fleet {
@@ -33,18 +54,19 @@ impl Fleet {
         let addresses: Vec<String> = listeners.iter().map(|l| l.local_addr().unwrap().to_string()).collect();
         let expect = roles.iter().filter(|r| r.storage).count() as u32;
         let (mut closing, mut starting) = (Vec::new(), Vec::new());
+        let doors = Arc::<Doors>::default();
         for (i, (listener, roles)) in listeners.into_iter().zip(roles).enumerate() {
             let door = PeerDoor::new(PeerSecurity { secret: Some("a secret of this test".into()), tls: None });
             let service: Arc<OnceLock<PeerService>> = Arc::default();
             let answer = {
-                let (door, service) = (door.clone(), service.clone());
+                let (door, service, doors) = (door.clone(), service.clone(), doors.clone());
                 move |request: http::Request<hyper::body::Incoming>| {
-                    let (door, service) = (door.clone(), service.clone());
+                    let (door, service, doors) = (door.clone(), service.clone(), doors.clone());
                     async move {
                         match service.get().filter(|_| PeerService::answers(request.uri().path())) {
                             None => door.answer(request).await,
                             Some(service) => match door.admit(request.headers()) {
-                                Ok(_) => service.answer(request).await,
+                                Ok(_) => service.answer(doors.pass(request)).await,
                                 Err(refusal) => refusal,
                             },
                         }
@@ -76,7 +98,7 @@ impl Fleet {
             });
         }
         let nodes = tokio::time::timeout(PATIENCE, futures::future::join_all(starting)).await.expect("the cluster comes up");
-        let fleet = Fleet { nodes, closing };
+        let fleet = Fleet { nodes, closing, doors };
         for node in fleet.living() {
             for shard in node.cluster.shards() {
                 fleet.until("every shard has a leader", || async { node.cluster.find_leader(shard).await.is_some() }).await;
@@ -117,6 +139,16 @@ impl Fleet {
         self.closing[i].send_replace(true);
         let node = self.nodes[i].take().expect("it lives");
         node.cluster.shutdown().await;
+    }
+
+    /// The paths at which the nodes' queries were asked by others since this was last called.
+    pub(crate) fn asked(&self) -> Vec<String> {
+        std::mem::take(&mut self.doors.asked.lock())
+    }
+
+    /// From now on the nodes answer at this path as a program does that is older than it.
+    pub(crate) fn forget(&self, path: &'static str) {
+        self.doors.unknown.set(path).expect("one path");
     }
 
     /// Waits until something is so.

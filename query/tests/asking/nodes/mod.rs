@@ -1,6 +1,7 @@
 //! Several nodes must answer as one does: every shape of plan, whoever is asked, with quick ways and without; and when a
-//! schema is new. `lost.rs`: when nodes are lost or nobody wants the answer any more.
+//! schema is new. `lost.rs`: when nodes are lost or nobody wants the answer any more. `gather.rs`: plans that cost each node one request.
 
+mod gather;
 mod lost;
 
 use std::cell::RefCell;
@@ -346,9 +347,9 @@ async fn explain_tells_nodes_and_a_single_device_goes_whole_to_its_node() {
     );
     // The order of a scan is lost between nodes; the groups are still made where the rows are.
     let by_device = plan(asked, "SELECT device_id, count(*) FROM phone GROUP BY device_id").await;
-    assert!(by_device.contains("NetworkShuffleExec") && !by_device.contains("ordering_mode=Sorted"), "{by_device}");
+    assert!(by_device.contains("Stage 1") && !by_device.contains("ordering_mode=Sorted"), "{by_device}");
     let analyzed = asked.ask("EXPLAIN ANALYZE SELECT device_id, count(*) FROM phone GROUP BY device_id").await;
-    assert!(analyzed.contains("NetworkShuffleExec") && !analyzed.contains("ordering_mode=Sorted"), "{analyzed}");
+    assert!(analyzed.contains("Stage 1") && !analyzed.contains("ordering_mode=Sorted"), "{analyzed}");
     let whole = plan(asked, OF_ONE_DEVICE[0]).await;
     assert!(whole.contains("sent whole to node n"), "{whole}");
     let analyzed = asked.ask("EXPLAIN ANALYZE SELECT os, count(*) FROM phone GROUP BY os").await;
