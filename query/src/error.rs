@@ -241,6 +241,15 @@ impl Error {
         }
     }
 
+    /// Whether it says that a database, table or column is not there.
+    pub(crate) fn misses_a_name(&self) -> bool {
+        match self {
+            Error::NoDatabase { .. } => true,
+            Error::Sql { message, .. } => message.contains("' not found") || message.contains("No field named"),
+            _ => false,
+        }
+    }
+
     /// An error about the text as a whole.
     pub(crate) fn sql(message: impl Into<String>) -> Error {
         Error::Sql { message: message.into(), place: None }

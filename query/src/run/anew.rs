@@ -77,7 +77,7 @@ impl Question {
             let left_out = (avoid.nodes.len() + avoid.shards.len()) as u32 + narrowed;
             let failed = failures.entry(std::mem::discriminant(&e)).or_insert_with(|| Failed { count: 0, since: Instant::now() });
             let may = failed.may_pass(&e, left_out) && self.reach == Reach::Cluster && !acts.load(Ordering::Relaxed);
-            let again = may && bound.run(ticket, Box::pin(self.can_begin_anew(&scope, failed, &e, &mut avoid))).await?;
+            let again = may && bound.run(ticket, Box::pin(self.can_begin_anew(&scope, failed, &e, &mut avoid))).await??;
             failed.count += 1;
             if let Error::TooOld { shard, why } = &e {
                 too_old.get_or_insert((*shard, why.clone()));
@@ -92,10 +92,11 @@ impl Question {
         unreachable!("some attempt is the last")
     }
 
-    /// Whether another attempt may go better, if so many `failed` like this one before. Waits for that, within bounds.
-    async fn can_begin_anew(&self, scope: &Scope, failed: &Failed, e: &Error, avoid: &mut Avoid) -> bool {
+    /// Whether another attempt may go better, if so many `failed` like this one before. Waits for that, within bounds. An error where `e`
+    /// may not be true.
+    async fn can_begin_anew(&self, scope: &Scope, failed: &Failed, e: &Error, avoid: &mut Avoid) -> Result<bool> {
         let cluster = &self.engine.cluster;
-        match e {
+        Ok(match e {
             Error::StaleSchema { .. } | Error::Storage(storage::Error::StaleSchema { .. }) => cluster.refresh().await.is_ok(),
             // It is split; a replica that does not lead hears of it a little later than the map shows it.
             Error::Cluster(cluster::Error::RangeChanged { shard }) => {
@@ -104,9 +105,14 @@ impl Question {
                 cluster.wait_for_other_ranges(&ranges, patience).await || self.options.consistency == Consistency::Stale
             }
             // Another node may have agreed on it just now.
-            Error::Sql { .. } | Error::NoDatabase { .. } if cluster.peers().is_some() => {
-                cluster.refresh().await.is_ok() && cluster.catalog().version > scope.catalog.version
-            }
+            Error::Sql { .. } | Error::NoDatabase { .. } if cluster.peers().is_some() => match cluster.refresh().await {
+                Ok(()) => cluster.catalog().version > scope.catalog.version,
+                // Points may have been acknowledged under that name.
+                Err(why) if e.misses_a_name() && self.options.consistency != Consistency::Stale => {
+                    return Err(Error::Later { why: format!("{why}; as far as this node has heard: {e}") });
+                }
+                Err(_) => false,
+            },
             Error::Elsewhere { shard, .. } | Error::Cluster(cluster::Error::NotHere { shard, .. } | cluster::Error::NoLeader { shard }) => {
                 match self.options.partial {
                     // It may have moved just now. If it has not, its leader has lost its majority.
@@ -141,7 +147,7 @@ impl Question {
             },
             Error::Lost { node: None, .. } => true,
             _ => false,
-        }
+        })
     }
 
     /// Returns when each of these shards is led, by another node than `lost` unless that answers again; `false`: not until then.

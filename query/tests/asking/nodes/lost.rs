@@ -441,3 +441,32 @@ async fn a_node_that_has_lost_a_querys_read_points_takes_no_new_ones() {
     fleet.until("the run is known to be lost", || async { visit(true).await.status() == http::StatusCode::SERVICE_UNAVAILABLE }).await;
     fleet.end().await;
 }
+
+/// The others may have made it, and acknowledged points in it.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_is_cut_off_does_not_say_that_a_name_is_not_there() {
+    let mut fleet = Fleet::start(&["storage", "query"], 1, 1).await;
+    fleet.node(1).write(&phones()).await;
+    fleet.kill(0).await;
+    let kind = async |database: &str, sql: &str, consistency| {
+        let options = RunOptions { consistency, ..RunOptions::default() };
+        fleet.node(1).engine.run(database, sql, options).await.err().expect(sql).kind()
+    };
+    let unknown = [
+        ("default", "SELECT * FROM watch"),
+        ("default", "SELECT * FROM latest(watch)"),
+        ("default", "SELECT pulse FROM phone"),
+        ("default", "SELECT phone.pulse FROM phone"),
+        ("home", "SELECT * FROM phone"),
+    ];
+    let kinds = |consistency| futures::future::join_all(unknown.map(|(database, sql)| kind(database, sql, consistency)));
+    let (strong, stale, wrong) = tokio::join!(
+        kinds(Consistency::Linearizable),
+        kinds(Consistency::Stale),
+        kind("default", "SELECT FROM", Consistency::Linearizable)
+    );
+    assert_eq!(strong, [model::ErrorKind::TryAgain; 5]);
+    assert_eq!(stale, [model::ErrorKind::YourRequest; 5]);
+    assert_eq!(wrong, model::ErrorKind::YourRequest);
+    fleet.end().await;
+}
