@@ -56,6 +56,8 @@ pub struct Client {
     pub db: String,
     /// How long SQL may take, if not as long as the server gives it.
     pub timeout: Option<Duration>,
+    /// Whether SQL is content with any replica's rows.
+    pub stale: bool,
     token: Option<String>,
 }
 
@@ -153,7 +155,7 @@ impl Client {
         let base = base_of(&args.url)?;
         let trusted = if base.starts_with("https:") { Some(tls::trust(args.ca_file.as_deref())?) } else { None };
         let http = HyperClient::builder(TokioExecutor::new()).pool_timer(TokioTimer::new()).build(Connector::new(trusted));
-        Ok(Client { http, base, db: args.db.clone(), timeout: None, token: args.token.clone() })
+        Ok(Client { http, base, db: args.db.clone(), timeout: None, stale: false, token: args.token.clone() })
     }
 
     /// The server's address, as shown to people.
@@ -190,7 +192,7 @@ impl Client {
 
     /// Sends SQL; the answer's body is the rows in `format`.
     pub async fn sql(&self, sql: &str, format: &str) -> Result<Response<Incoming>, Error> {
-        self.ask(sql, format, "").await
+        self.ask(sql, format, if self.stale { "stale" } else { "" }).await
     }
 
     /// The same, content with what the node has heard of: it answers also while the cluster decides nothing.

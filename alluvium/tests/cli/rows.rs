@@ -199,6 +199,16 @@ fn a_query_may_be_given_its_time_at_the_command_line() {
     node.ask(&["sql", "FLUSH"]).done();
 }
 
+#[test]
+fn a_stale_answer_says_how_old_it_is() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let node = RunningNode::start(dir.path(), &[]);
+    for (flags, says) in [(&["--stale"][..], true), (&[], false)] {
+        let ran = node.ask(&[&["sql", "--format", "table", "SELECT 1"], flags].concat());
+        assert!(ran.code == 0 && ran.err.contains("up to 0.0 s old") == says, "{ran:#?}");
+    }
+}
+
 /// The lines that are refused are told to whoever listens; the others are stored all the same.
 #[test]
 fn lines_are_sent_to_the_end_though_nobody_reads_what_is_wrong_with_some() {

@@ -64,6 +64,9 @@ impl fmt::Display for Answered {
             (Some(shards), None) => write!(f, " · {shards} shards")?,
             (None, _) => {}
         }
+        if let Some(seconds) = self.told.lag_s {
+            write!(f, " · up to {seconds:.1} s old")?;
+        }
         if let Some(shards) = &self.told.missing {
             write!(f, " · NOT WHOLE: shards {shards} could not be read")?;
         }
@@ -173,6 +176,8 @@ struct Told {
     rows: Option<u64>,
     scanned_rows: Option<u64>,
     shards: Option<u64>,
+    /// How old a stale answer is.
+    lag_s: Option<f64>,
     missing: Option<String>,
 }
 
@@ -183,6 +188,7 @@ impl Told {
         self.rows = number("alluvium-rows").or(self.rows);
         self.scanned_rows = number("alluvium-rows-scanned").or(self.scanned_rows);
         self.shards = number("alluvium-shards").or(self.shards);
+        self.lag_s = text("alluvium-lag").and_then(|text| text.parse().ok()).or(self.lag_s);
         self.missing = text("alluvium-partial").map(str::to_owned).or(self.missing.take());
     }
 }

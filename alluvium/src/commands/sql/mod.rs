@@ -32,6 +32,10 @@ pub(super) struct SqlArgs {
     #[arg(long, value_name = "TIME")]
     timeout: Option<Span>,
 
+    /// Read any replica, also where a shard has no leader (consistency=stale); the newest points may be missing
+    #[arg(long)]
+    stale: bool,
+
     #[command(flatten)]
     server: ServerArgs,
 }
@@ -41,6 +45,7 @@ pub(super) fn run(args: SqlArgs) -> anyhow::Result<()> {
     let format = Format::or_usual(args.format);
     let mut client = Client::new(&args.server)?;
     client.timeout = args.timeout.map(|timeout| timeout.0);
+    client.stale = args.stale;
     let runtime = super::client_runtime()?;
     let script = match args.query {
         Some(query) => query,
