@@ -175,6 +175,8 @@ impl Reading {
     async fn next(&mut self) -> Result<Option<RecordBatch>> {
         while self.read.counted.left > 0 {
             if let Some(batch) = self.ready.pop_front() {
+                // Where the steps above are slower than the disk the next batch is always there, and nobody would wait and be ended.
+                self.read.scope.stop.check().map_err(|e| self.read.scope.fail(e))?;
                 return Ok(Some(self.read.counted.give(batch)));
             }
             if let Some(rows) = self.paused.take() {

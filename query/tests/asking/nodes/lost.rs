@@ -356,6 +356,22 @@ async fn a_query_that_nobody_wants_ends_on_all_nodes() {
     Arc::into_inner(fleet).unwrap().end().await;
 }
 
+/// All of its batches together would take minutes.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_query_whose_every_batch_takes_long_ends_with_the_one_in_hand() {
+    let fleet = Fleet::with(&["storage", "storage", "query"], 2, 1, |o| o.threads = 1).await;
+    fill(fleet.node(2)).await;
+    let lines: Vec<String> = (0..6_000).map(|i| format!("car,device_id={} km={i}i {i}", i % 10)).collect();
+    fleet.node(2).write(&lines.join("\n")).await;
+    // Beside such a constant a batch has a few rows.
+    let slow = format!("SELECT max(levenshtein(device_id, '{}')) AS most FROM car", "x".repeat(900_000));
+    let options = RunOptions { timeout: Some(Duration::from_secs(2)), ..RunOptions::default() };
+    let ended = fleet.node(2).csv(&slow, options).await;
+    assert!(matches!(ended, Err(Error::Deadline { .. } | Error::Ended { .. })), "{ended:?}");
+    have_their_thread_back(&fleet).await;
+    fleet.end().await;
+}
+
 /// Every node of a fleet that has one thread for queries answers: none works on.
 async fn have_their_thread_back(fleet: &Fleet) {
     for node in fleet.living() {
