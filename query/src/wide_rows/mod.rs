@@ -12,6 +12,7 @@ mod windows;
 use std::any::Any;
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 
 use datafusion::arrow::array::{Array, AsArray, RecordBatch};
@@ -61,8 +62,10 @@ pub(crate) fn bounded(plan: Arc<dyn ExecutionPlan>, batch_rows: usize, pool: &Ar
             || step.is::<CrossJoinExec>()
             || step.is::<SortMergeJoinExec>()
             || step.is::<PiecewiseMergeJoinExec>();
-        if joins && step.children().into_iter().any(|input| copies(&input.schema())) {
-            return with_inputs(step, &Check::Repeated);
+        if joins {
+            let step = if step.is::<NestedLoopJoinExec>() { with_left_once(step)? } else { Transformed::no(step) };
+            let repeats = step.data.children().into_iter().any(|input| copies(&input.schema()));
+            return if repeats { with_inputs(step.data, &Check::Repeated) } else { Ok(step) };
         }
         if let Some(unnest) = step.downcast_ref::<UnnestExec>() {
             let lists: Arc<[usize]> = unnest.list_column_indices().iter().map(|list| list.index_in_input_schema).collect();
@@ -76,6 +79,14 @@ pub(crate) fn bounded(plan: Arc<dyn ExecutionPlan>, batch_rows: usize, pool: &Ar
 fn with_inputs(step: Arc<dyn ExecutionPlan>, check: &Check) -> Result<Transformed<Arc<dyn ExecutionPlan>>> {
     let inputs = step.children().into_iter().map(|input| looked_at(input.clone(), check.clone())).collect();
     step.replace_children(inputs, ReplaceChildrenOptions::new(ChildrenPropertiesMode::Keep)).map(Transformed::yes)
+}
+
+/// Where its left side does not fit into memory, a nested loop join runs that a second time to spill it. Most steps cannot run twice, and an outer join
+/// then takes rows for unmatched that another partition has matched (datafusion-physical-plan 55.2, `SpillState`). It is over the bound instead.
+fn with_left_once(join: Arc<dyn ExecutionPlan>) -> Result<Transformed<Arc<dyn ExecutionPlan>>> {
+    let mut inputs: Vec<_> = join.children().into_iter().cloned().collect();
+    inputs[0] = looked_at(inputs[0].clone(), Check::Once(Arc::default()));
+    join.replace_children(inputs, ReplaceChildrenOptions::new(ChildrenPropertiesMode::Keep)).map(Transformed::yes)
 }
 
 fn looked_at(inner: Arc<dyn ExecutionPlan>, check: Check) -> Arc<dyn ExecutionPlan> {
@@ -141,6 +152,8 @@ enum Check {
     Whole(windows::Whole),
     /// With them this is held.
     Holding(Arc<MemoryReservation>),
+    /// They are asked for once; whether they have been.
+    Once(Arc<AtomicBool>),
 }
 
 impl Check {
@@ -176,6 +189,7 @@ impl Check {
             }
             Check::Whole(whole) => whole.hold(batch)?,
             Check::Holding(held) => tracing::trace!(bytes = held.size(), "window functions have ended"),
+            Check::Once(_) => return Ok(vec![batch.clone()]),
         }
         let starts = (0..batch.num_rows()).step_by(rows);
         Ok(starts.map(|start| batch.slice(start, rows.min(batch.num_rows() - start))).collect())
@@ -257,7 +271,8 @@ impl ExecutionPlan for LookedAt {
     }
 
     fn reset_state(self: Arc<Self>) -> Result<Arc<dyn ExecutionPlan>> {
-        Ok(looked_at(self.inner.clone().reset_state()?, self.check.clone()))
+        let check = if let Check::Once(_) = self.check { Check::Once(Arc::default()) } else { self.check.clone() };
+        Ok(looked_at(self.inner.clone().reset_state()?, check))
     }
 
     /// The rows of a recursive query come this way.
@@ -271,6 +286,10 @@ impl ExecutionPlan for LookedAt {
 
     fn execute(&self, partition: usize, context: Arc<TaskContext>) -> Result<SendableRecordBatchStream> {
         let scope = Scope::of(context.session_config())?;
+        if matches!(&self.check, Check::Once(asked) if asked.swap(true, Ordering::Relaxed)) {
+            let message = "one side of a join without an equality must fit into it: join by =, or filter that side".to_owned();
+            return Err(scope.fail(Error::OverMemory { message }));
+        }
         let batch_rows = context.session_config().batch_size();
         let mut check = self.check.of(partition);
         let (going, ending) = (check.clone(), check.clone());

@@ -213,6 +213,21 @@ async fn a_query_over_the_memory_bound_fails_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_join_without_an_equality_whose_side_does_not_fit_is_over_the_bound() {
+    let node = Node::with(|o| o.memory_bytes = 4 << 20).await;
+    let many = |name: &str| format!("(SELECT value * 2 AS x FROM generate_series(1, 2000000) WHERE value % 3 > 0) {name}");
+    for join in ["JOIN", "LEFT JOIN"] {
+        let sql = format!("SELECT count(*), max(a.x), max(b.x) FROM {} {join} {} ON a.x + b.x < 9", many("a"), many("b"));
+        let e = node.csv(&sql, RunOptions::default()).await.unwrap_err();
+        assert!(matches!(e, Error::OverMemory { .. }) && e.to_string().contains("join by ="), "{join}: {e}");
+    }
+    // Each round of a recursion runs it anew.
+    let rounds = "WITH RECURSIVE r(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM r JOIN (VALUES (0), (5)) v(below) ON n < below) SELECT max(n) AS n FROM r";
+    assert_eq!(node.ask(rounds).await, "n\n5\n");
+    node.cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_sort_with_a_large_limit_goes_to_disk_like_any_other() {
     let node = Node::with(|o| o.memory_bytes = 48 << 20).await;
     let shuffled = "SELECT x, (x * 7919) % 1200007 AS h FROM generate_series(1, 1200000) a(x)";
