@@ -374,6 +374,7 @@ fn nothing_that_peers_ask_is_answered_on_the_port_for_clients() {
         "/peer/v1/status",
         "/query/v1/run",
         "/query/v1/task",
+        "/query/v1/runs-tasks",
         "/query/v1/scan",
         "/query/v1/kill",
         "/worker.WorkerService/CoordinatorChannel",

@@ -28,7 +28,7 @@ use crate::begun::Begun;
 use crate::command;
 use crate::distribute::visits::Visits;
 use crate::distribute::whole::WentWhole;
-use crate::distribute::{self, OlderNodes, PeerService, Worker};
+use crate::distribute::{self, Able, PeerService, Worker};
 use crate::error::Error;
 use crate::metrics::Metrics;
 use crate::panics::{self, Until};
@@ -183,7 +183,8 @@ pub(crate) struct Inner {
     pub sessions: Sessions,
     pub plans: PlanCache,
     pub went_whole: WentWhole,
-    pub older_nodes: Arc<OlderNodes>,
+    /// The nodes that run a task in one request.
+    pub able: Able,
     pub metrics: Metrics,
     /// Runs of queries that have work here.
     pub visits: Visits,
@@ -232,7 +233,7 @@ impl Engine {
             running: Running::new(after, options.max_concurrent, options.max_concurrent_per_token, metrics.clone()),
             plans: PlanCache::default(),
             went_whole: WentWhole::default(),
-            older_nodes: Arc::default(),
+            able: Able::default(),
             visits: Visits::default(),
             cluster,
             options,

@@ -31,6 +31,8 @@ use crate::told::Told;
 pub(crate) const RUN: &str = "/query/v1/run";
 /// Runs a stage's task and answers its rows.
 pub(crate) const TASK: &str = "/query/v1/task";
+/// Answers nothing, where the program knows [`TASK`].
+pub(crate) const RUNS_TASKS: &str = "/query/v1/runs-tasks";
 /// Reads a shard and answers its rows.
 pub(crate) const SCAN: &str = "/query/v1/scan";
 /// Stands in the head of a scan's or a task's answer: how old its rows are, in milliseconds. Who has all rows it wants leaves before the end.
@@ -53,6 +55,8 @@ pub(crate) const NOT_ASKED: &str = "queries are not asked that";
 const MAX_REFUSED_LINES: usize = 10_000;
 /// How long a node may take to tell its queries or refused lines.
 const TELL_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a query waits to hear whether a node runs tasks: the engine's channels find out what is the matter with one that is silent.
+const RUNS_TASKS_TIMEOUT: Duration = Duration::from_millis(500);
 /// Bytes of an answer that is not rows.
 const MAX_ANSWER_BYTES: usize = 16 << 20;
 
@@ -73,10 +77,6 @@ pub(crate) fn lost(cluster: &Cluster, node: NodeId, why: &dyn std::fmt::Display)
     Error::Lost { node: Some(node), why: format!("{} was lost: {why}", name_of(cluster, node)) }
 }
 
-async fn post(scope: &Scope, node: NodeId, lane: Lane, path: &str, body: Bytes) -> Result<Response<Incoming>> {
-    unless_refused(scope, node, send(scope, node, lane, path, body).await?).await
-}
-
 async fn send(scope: &Scope, node: NodeId, lane: Lane, path: &str, body: Bytes) -> Result<Response<Incoming>> {
     let peers = scope.cluster.peers().ok_or_else(|| lost(&scope.cluster, node, &"this node is alone"))?;
     let mut request = Request::post(path).body(whole(body)).expect("a path of ours is a path");
@@ -84,7 +84,9 @@ async fn send(scope: &Scope, node: NodeId, lane: Lane, path: &str, body: Bytes) 
     peers.send(node, lane, request).await.map_err(|e| lost(&scope.cluster, node, &e))
 }
 
-async fn unless_refused(scope: &Scope, node: NodeId, response: Response<Incoming>) -> Result<Response<Incoming>> {
+/// The same; an answer that refuses is an error.
+async fn post(scope: &Scope, node: NodeId, lane: Lane, path: &str, body: Bytes) -> Result<Response<Incoming>> {
+    let response = send(scope, node, lane, path, body).await?;
     if response.status() == StatusCode::OK {
         return Ok(response);
     }
@@ -125,24 +127,29 @@ pub(crate) async fn scan(scope: Arc<Scope>, node: NodeId, leaf: Leaf) -> Result<
     Ok(rows::stream(arriving, Arc::new(end)))
 }
 
-/// The rows of a task, run by another node; `None`: that has an older program, which does not know the request.
-pub(super) async fn task(scope: Arc<Scope>, node: NodeId, task: Bytes) -> Result<Option<Batches>> {
-    let response = send(&scope, node, Lane::Plans, TASK, task).await?;
-    if response.status() == StatusCode::NOT_FOUND {
-        // A node that starts says the same in other words.
-        let said = Limited::new(response.into_body(), MAX_ANSWER_BYTES).collect().await;
-        return match said.is_ok_and(|said| said.to_bytes() == NOT_ASKED) {
-            true => Ok(None),
-            false => Err(lost(&scope.cluster, node, &"it runs no queries yet")),
-        };
-    }
-    let response = unless_refused(&scope, node, response).await?;
+/// Whether a node's program knows [`task`]; `None`: it does not say, or not soon.
+pub(super) async fn runs_tasks(scope: &Scope, node: NodeId) -> Option<bool> {
+    let asked = async {
+        let response = send(scope, node, Lane::Plans, RUNS_TASKS, Bytes::new()).await.ok()?;
+        if response.status() == StatusCode::OK {
+            return Some(true);
+        }
+        // A node that starts has nothing at this path either, and says so in other words.
+        let said = Limited::new(response.into_body(), MAX_ANSWER_BYTES).collect().await.ok()?.to_bytes();
+        (said == NOT_ASKED).then_some(false)
+    };
+    tokio::time::timeout(RUNS_TASKS_TIMEOUT, asked).await.ok()?
+}
+
+/// The rows of a task, run by another node.
+pub(super) async fn task(scope: Arc<Scope>, node: NodeId, task: Bytes) -> Result<Batches> {
+    let response = post(&scope, node, Lane::Plans, TASK, task).await?;
     let at_first = figure(&response, &SCANNED).unwrap_or(0);
     scope.figures.scanned(at_first as usize);
     scope.aged(figure(&response, &LAG));
     let arriving = Arriving::new(node, name_of(&scope.cluster, node), response.into_body());
     let end = move |end: &rows::End| scope.figures.scanned(end.rows_scanned.saturating_sub(at_first) as usize);
-    Ok(Some(rows::stream(arriving, Arc::new(end))))
+    Ok(rows::stream(arriving, Arc::new(end)))
 }
 
 fn figure(response: &Response<Incoming>, name: &HeaderName) -> Option<u64> {

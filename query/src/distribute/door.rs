@@ -3,6 +3,7 @@
 //! ```text
 //! POST /query/v1/run       a statement                  -> its rows
 //! POST /query/v1/task      a stage's task               -> its rows
+//! POST /query/v1/runs-tasks                             -> nothing; an older program does not know the path
 //! POST /query/v1/scan      one shard of a scan          -> its rows
 //! POST /query/v1/visit                                  -> nothing, until the query is over
 //! POST /query/v1/queries                                -> the queries that are under way here, and the last ones
@@ -36,7 +37,7 @@ use tracing::Instrument;
 
 use crate::Result;
 use crate::answer::Task;
-use crate::distribute::calls::{KILL, LAG, NOT_ASKED, QUERIES, REFUSED, RUN, SCAN, SCANNED, Statement, TASK, VISIT};
+use crate::distribute::calls::{KILL, LAG, NOT_ASKED, QUERIES, REFUSED, RUN, RUNS_TASKS, SCAN, SCANNED, Statement, TASK, VISIT};
 use crate::distribute::head::Head;
 use crate::distribute::leaf::{Codec, Leaf};
 use crate::distribute::rows::{self, End};
@@ -91,6 +92,7 @@ impl PeerService {
     async fn route(&self, request: Request<Incoming>) -> Response<PeerBody> {
         match request.uri().path() {
             QUERIES => return Response::new(whole(serde_json::to_vec(&self.inner().running.seen()).expect("writing to memory"))),
+            RUNS_TASKS => return Response::new(whole("")),
             KILL => return self.kill(request.into_body()).await.unwrap_or_else(|e| refused(&e)),
             REFUSED => return self.refused_lines(request.into_body()).await.unwrap_or_else(|e| refused(&e)),
             _ => {}

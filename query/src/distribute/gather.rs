@@ -6,9 +6,9 @@
 //!
 //! A node's read points end with its answer. So nothing else of the plan may read a shard, and no part of it runs twice (docs/rules.md#9).
 
+use std::collections::HashMap;
 use std::fmt;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use datafusion::common::Result;
 use datafusion::common::tree_node::{Transformed, TreeNode, TreeNodeRecursion};
@@ -25,11 +25,12 @@ use datafusion::physical_plan::{
 use datafusion_distributed::{
     DistributedExec, DistributedLeafExec, NetworkBoundary, NetworkBoundaryExt, NetworkCoalesceExec, NetworkShuffleExec, Stage,
 };
+use futures::future::join_all;
 use futures::{TryStreamExt, stream};
 use model::NodeId;
 use parking_lot::Mutex;
 
-use crate::distribute::calls::{self, name_of};
+use crate::distribute::calls;
 use crate::distribute::leaf::Codec;
 use crate::distribute::stage;
 use crate::error::Error;
@@ -38,23 +39,27 @@ use crate::shard_scan::ShardScanExec;
 
 type Plan = Arc<dyn ExecutionPlan>;
 
-/// For so long after a node did not know the request, all plans go the engine's way.
-const OLDER_FOR: Duration = Duration::from_secs(60);
-
-/// When a node last answered that it does not know the request: it has an older program, as during a rolling upgrade.
+/// Which nodes know the request, each as it was last started. One with an older program does not, as during a rolling upgrade.
 #[derive(Debug, Default)]
-pub(crate) struct OlderNodes(Mutex<Option<Instant>>);
+pub(crate) struct Able(Mutex<HashMap<NodeId, (u64, bool)>>);
 
-impl OlderNodes {
-    /// Whether there may be one.
-    pub(super) fn are_about(&self) -> bool {
-        self.0.lock().is_some_and(|seen| seen.elapsed() < OLDER_FOR)
+impl Able {
+    /// Whether all of these do. A node is asked once; one that does not answer is taken for one that does not.
+    pub(super) async fn are_all(&self, scope: &Scope, nodes: &[NodeId]) -> bool {
+        let others = nodes.iter().filter(|node| **node != scope.placement().me());
+        join_all(others.map(|node| self.is(scope, *node))).await.into_iter().all(|is| is == Some(true))
     }
 
-    /// The error with which the query begins anew.
-    fn met(&self, name: &str) -> Error {
-        *self.0.lock() = Some(Instant::now());
-        Error::Lost { node: None, why: format!("{name} has an older program, which is asked in another way from now on: try again") }
+    async fn is(&self, scope: &Scope, node: NodeId) -> Option<bool> {
+        let incarnation = scope.cluster.node(node)?.incarnation;
+        if let Some((_, is)) = self.0.lock().get(&node).filter(|(asked, _)| *asked == incarnation) {
+            return Some(*is);
+        }
+        let is = calls::runs_tasks(scope, node).await?;
+        let mut known = self.0.lock();
+        known.retain(|node, _| scope.cluster.node(*node).is_some());
+        known.insert(node, (incarnation, is));
+        Some(is)
     }
 }
 
@@ -124,7 +129,7 @@ fn sends_one_partition(boundary: &Plan) -> bool {
 }
 
 /// What [`one_partition_a_node`] gave, as it runs without the engine's channels; task `i` is on node `i`.
-pub(super) fn in_one_request(cut: Plan, nodes: &[NodeId], older: &Arc<OlderNodes>) -> Result<Plan> {
+pub(super) fn in_one_request(cut: Plan, nodes: &[NodeId]) -> Result<Plan> {
     // Below EXPLAIN ANALYZE it is not the root.
     if !cut.is::<DistributedExec>() {
         return Ok(cut);
@@ -134,7 +139,7 @@ pub(super) fn in_one_request(cut: Plan, nodes: &[NodeId], older: &Arc<OlderNodes
             return Ok(Transformed::no(step));
         }
         let (stage, properties) = (step.children()[0].clone(), step.properties().clone());
-        Ok(Transformed::yes(Arc::new(GatherExec { stage, properties, nodes: nodes.to_vec(), older: older.clone() }) as Plan))
+        Ok(Transformed::yes(Arc::new(GatherExec { stage, properties, nodes: nodes.to_vec() }) as Plan))
     })?;
     Ok(head.data)
 }
@@ -147,7 +152,6 @@ struct GatherExec {
     /// Those of the boundary in whose place it stands.
     properties: Arc<PlanProperties>,
     nodes: Vec<NodeId>,
-    older: Arc<OlderNodes>,
 }
 
 impl DisplayAs for GatherExec {
@@ -183,10 +187,9 @@ impl ExecutionPlan for GatherExec {
         if node == scope.placement().me() {
             return stage::ready(task, &scope, context.memory_pool())?.execute(0, context);
         }
-        let older = self.older.clone();
         let rows = async move {
             let task = Codec { scope: scope.clone() }.encode(task)?;
-            calls::task(scope.clone(), node, task).await?.ok_or_else(|| older.met(&name_of(&scope.cluster, node)))
+            calls::task(scope, node, task).await
         };
         Ok(Box::pin(RecordBatchStreamAdapter::new(self.schema(), stream::once(rows).try_flatten().map_err(Error::inside))))
     }

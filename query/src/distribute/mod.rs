@@ -38,6 +38,6 @@ pub(crate) mod whole;
 
 pub(crate) use datafusion_distributed::Worker;
 pub use door::PeerService;
-pub(crate) use gather::OlderNodes;
+pub(crate) use gather::Able;
 pub(crate) use placement::{Avoid, Course, Placement};
 pub(crate) use spread::{Purpose, explained, gathered, spread, worker};

@@ -80,7 +80,7 @@ pub(crate) async fn spread(
     let mut refused = travels(&cut, &state).and_then(|()| sends_windows(&cut));
     if refused.is_ok() {
         match (mixes_without_order(&cut), logical) {
-            (Ok(()), _) => return Ok((on_its_way(engine, scope, cut, &plan, purpose)?, state)),
+            (Ok(()), _) => return Ok((on_its_way(engine, scope, cut, &plan, purpose).await?, state)),
             (Err(e), None) => refused = Err(e),
             (Err(_), Some(logical)) => {
                 // The same without the order that its scans have: on one node it saves a sort or a hash table, between nodes it is lost.
@@ -90,7 +90,7 @@ pub(crate) async fn spread(
                 let (cut, state) = self::cut(engine, scope, session.clone(), unordered?).await?;
                 refused = travels(&cut, &state).and_then(|()| sends_windows(&cut)).and_then(|()| mixes_without_order(&cut));
                 if refused.is_ok() {
-                    return Ok((on_its_way(engine, scope, cut, &plan, purpose)?, state));
+                    return Ok((on_its_way(engine, scope, cut, &plan, purpose).await?, state));
                 }
             }
         }
@@ -102,20 +102,20 @@ pub(crate) async fn spread(
 }
 
 /// The stages that were cut of `whole`, on the shortest way that they can take.
-fn on_its_way(
+async fn on_its_way(
     engine: &Inner,
     scope: &Scope,
     cut: Arc<dyn ExecutionPlan>,
     whole: &Arc<dyn ExecutionPlan>,
     purpose: Purpose,
 ) -> Result<Arc<dyn ExecutionPlan>> {
-    if scope.shortcuts == Shortcuts::Off || engine.older_nodes.are_about() {
+    if scope.shortcuts == Shortcuts::Off {
         return Ok(cut);
     }
     let nodes = scope.placement().nodes_of(&placement::shards_of(whole));
-    match (gather::one_partition_a_node(&cut, nodes.len())?, purpose) {
-        (Some(gathering), Purpose::Run) => gather::in_one_request(gathering, &nodes, &engine.older_nodes),
-        (gathering, _) => Ok(gathering.unwrap_or(cut)),
+    match gather::one_partition_a_node(&cut, nodes.len())? {
+        Some(gathering) if purpose == Purpose::Run && engine.able.are_all(scope, &nodes).await => gather::in_one_request(gathering, &nodes),
+        gathering => Ok(gathering.unwrap_or(cut)),
     }
 }
 

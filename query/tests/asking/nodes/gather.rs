@@ -3,12 +3,19 @@
 use super::*;
 
 const TASK: &str = "/query/v1/task";
+const RUNS_TASKS: &str = "/query/v1/runs-tasks";
 const BY_OS: &str = "SELECT os, count(*) AS n FROM phone GROUP BY os ORDER BY os";
 
 async fn two_and_one_that_asks() -> Fleet {
     let fleet = Fleet::start(&["storage", "storage", "query"], 4, 1).await;
     fill(fleet.node(2)).await;
-    fleet.asked();
+    for node in [0, 2] {
+        let is_known = || async {
+            fleet.node(node).ask(BY_OS).await;
+            fleet.asked().iter().all(|path| path == TASK)
+        };
+        fleet.until("it knows what the others can do", is_known).await;
+    }
     fleet
 }
 
@@ -56,13 +63,17 @@ async fn a_plan_that_reads_a_node_twice_keeps_its_channels() {
     fleet.end().await;
 }
 
+/// That is known before any rows are: a node that has shards of its own may have answered some before another has refused.
 #[tokio::test(flavor = "multi_thread")]
-async fn nodes_with_an_older_program_cost_one_more_attempt_once() {
-    let fleet = two_and_one_that_asks().await;
-    fleet.forget(TASK);
-    for _ in 0..3 {
-        assert_eq!(fleet.node(2).ask(BY_OS).await, "os,n\na,300\nb,300\n");
-        assert_eq!(figure(fleet.node(2), "alluvium_queries_begun_anew_total"), 1);
+async fn nodes_with_an_older_program_are_asked_in_the_way_that_they_know() {
+    let fleet = Fleet::start(&["storage", "storage", "query"], 4, 1).await;
+    fill(fleet.node(2)).await;
+    fleet.forget(RUNS_TASKS);
+    for node in [0, 2] {
+        assert_eq!(fleet.node(node).ask("SELECT steps FROM phone").await.lines().count(), 601);
+        assert_eq!(fleet.node(node).ask(BY_OS).await, "os,n\na,300\nb,300\n");
     }
+    let asked = fleet.asked();
+    assert!(asked.iter().any(|path| path == RUNS_TASKS) && !asked.iter().any(|path| path == TASK), "{asked:?}");
     fleet.end().await;
 }
