@@ -13,6 +13,7 @@
 //! | `decimals`, `one_nan`, `extremes`, `moving_sums` | floats: beside decimals, NaN, the greatest of a group, sums over a frame that moves |
 //! | `ordered_once`, `lead_lag`, `null_keys` | an order that says a thing twice; `lead` and `lag` with `IGNORE NULLS`; `RANGE` where the order is NULL |
 //! | `computed_keys` | an order by what it cannot reason about, which it refuses |
+//! | `distinct_texts` | memory that it takes for `count(DISTINCT …)` and does not count |
 //! | `may_fail` | what may be an error, computed for rows that nobody asks for |
 //! | `plans` | its own rules, kept from plans that they get wrong |
 //!
@@ -29,6 +30,7 @@ pub(crate) mod windows;
 
 mod computed_keys;
 mod decimals;
+mod distinct_texts;
 mod extremes;
 mod far_times;
 mod lead_lag;
@@ -69,6 +71,7 @@ pub(crate) fn register(session: &mut SessionState) {
     one_nan::register(session);
     whole_sums::register(session);
     extremes::register(session);
+    distinct_texts::register(session);
     lead_lag::register(session);
 }
 
