@@ -36,6 +36,11 @@ pub(crate) fn connections(wanted: Connections) -> Connections {
     room
 }
 
+/// The files that queries may spill into, once the limit is [raised](connections): a quarter of the other half.
+pub(crate) fn spill_files() -> usize {
+    getrlimit(Resource::Nofile).current.map_or(usize::MAX, |files| usize::try_from(files / 8).unwrap_or(usize::MAX))
+}
+
 /// What connections may have of so many numbers; `None` is no limit.
 fn share(limit: Option<u64>, wanted: Connections) -> Connections {
     let half = limit.map_or(u32::MAX, |files| u32::try_from(files / 2).unwrap_or(u32::MAX));

@@ -11,7 +11,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cluster::{Access, Clock, Cluster, trace};
-use datafusion::execution::disk_manager::{DiskManagerBuilder, DiskManagerMode};
 use datafusion::execution::memory_pool::{FairSpillPool, TrackConsumersPool};
 use datafusion::execution::object_store::ObjectStoreUrl;
 use datafusion::execution::runtime_env::RuntimeEnvBuilder;
@@ -56,6 +55,8 @@ pub struct QueryOptions {
     pub spill_dir: PathBuf,
     /// Bytes that may be spilled.
     pub spill_bytes: u64,
+    /// Files that they may be in, all of them open.
+    pub spill_files: usize,
     /// Time that a query has if it does not say; `FLUSH` and `COMPACT` have `max_timeout` then.
     pub default_timeout: Duration,
     /// Time that a query may ask for at most.
@@ -79,6 +80,7 @@ impl QueryOptions {
             memory_bytes: 512 << 20,
             spill_dir,
             spill_bytes: 10 << 30,
+            spill_files: 256,
             default_timeout: Duration::from_secs(60),
             max_timeout: Duration::from_secs(24 * 3_600),
             max_concurrent: 256,
@@ -207,11 +209,7 @@ impl Engine {
         let consumers = std::num::NonZeroUsize::new(5).expect("5 is not 0");
         let env = RuntimeEnvBuilder::new()
             .with_memory_pool(Arc::new(TrackConsumersPool::new(FairSpillPool::new(options.memory_bytes), consumers)))
-            .with_disk_manager_builder(
-                DiskManagerBuilder::default()
-                    .with_mode(DiskManagerMode::Directories(vec![options.spill_dir.clone()]))
-                    .with_max_temp_directory_size(options.spill_bytes),
-            )
+            .with_disk_manager_builder(crate::spill::disk(&options)?)
             .build_arc()?;
         // The one store that DataFusion registers by itself: the server's own files.
         env.deregister_object_store(ObjectStoreUrl::local_filesystem().as_ref())?;

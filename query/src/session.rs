@@ -31,7 +31,7 @@ use crate::scope::Scope;
 use crate::stop::stoppable;
 use crate::stretches::GroupByStretches;
 use crate::sweep::Sweeping;
-use crate::{corrections, functions};
+use crate::{corrections, functions, spill};
 
 /// Sessions kept ready; a node with more databases makes them anew.
 const KEPT: usize = 64;
@@ -54,7 +54,8 @@ pub(crate) struct Sessions {
 impl Sessions {
     pub(crate) fn new(env: Arc<RuntimeEnv>, threads: usize) -> Sessions {
         let partitions = threads.max(MIN_PARTITIONS);
-        let bare = SessionConfig::new().with_target_partitions(partitions);
+        let mut bare = SessionConfig::new().with_target_partitions(partitions);
+        spill::without_deadlock(bare.options_mut());
         Sessions { env, partitions, bare, functions: OnceLock::new(), made: Mutex::default() }
     }
 
@@ -71,6 +72,7 @@ impl Sessions {
     pub(crate) fn of_stage(&self, config: SessionConfig) -> SessionState {
         let mut state = self.base(&"".into(), Shortcuts::On);
         *state.config_mut() = config;
+        spill::without_deadlock(state.config_mut().options_mut());
         state
     }
 
@@ -120,6 +122,9 @@ impl Sessions {
         options.execution.skip_physical_aggregate_schema_check = true;
         // Of two windows, one above the other, it takes the rows that one of them needs.
         options.optimizer.enable_window_limits = false;
+        // No scan has use for it, and once it is filled it cannot be read on another node.
+        options.optimizer.enable_join_dynamic_filter_pushdown = false;
+        spill::without_deadlock(options);
         if shortcuts == Shortcuts::Off {
             options.optimizer.enable_dynamic_filter_pushdown = false;
             options.optimizer.enable_sort_pushdown = false;

@@ -68,6 +68,7 @@ pub(super) fn open(
     let options = QueryOptions {
         memory_bytes: settings.query_memory_bytes.0 as usize,
         spill_bytes: settings.query_spill_bytes.0,
+        spill_files: crate::open_files::spill_files(),
         default_timeout: settings.query_timeout.0,
         max_concurrent: settings.query_max_concurrent as usize,
         max_concurrent_per_token: settings.query_max_concurrent_per_token as usize,
