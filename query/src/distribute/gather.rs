@@ -10,6 +10,7 @@ use std::collections::HashMap;
 use std::fmt;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use datafusion::common::Result;
 use datafusion::common::tree_node::{Transformed, TreeNode, TreeNodeRecursion};
 use datafusion::execution::{SendableRecordBatchStream, TaskContext};
@@ -129,7 +130,7 @@ fn sends_one_partition(boundary: &Plan) -> bool {
 }
 
 /// What [`one_partition_a_node`] gave, as it runs without the engine's channels; task `i` is on node `i`.
-pub(super) fn in_one_request(cut: Plan, nodes: &[NodeId]) -> Result<Plan> {
+pub(super) fn in_one_request(cut: Plan, nodes: &[NodeId], scope: &Arc<Scope>) -> Result<Plan> {
     // Below EXPLAIN ANALYZE it is not the root.
     if !cut.is::<DistributedExec>() {
         return Ok(cut);
@@ -138,8 +139,17 @@ pub(super) fn in_one_request(cut: Plan, nodes: &[NodeId]) -> Result<Plan> {
         if !step.is_network_boundary() {
             return Ok(Transformed::no(step));
         }
-        let (stage, properties) = (step.children()[0].clone(), step.properties().clone());
-        Ok(Transformed::yes(Arc::new(GatherExec { stage, properties, nodes: nodes.to_vec() }) as Plan))
+        // Written before any of them runs: the one of this node changes filters that they all have.
+        let task = |(number, &node): (usize, &NodeId)| {
+            let task = stage::task(step.children()[0], number)?;
+            Ok(if node == scope.placement().me() {
+                Task::Here(task)
+            } else {
+                Task::There(node, Codec { scope: scope.clone() }.encode(task)?)
+            })
+        };
+        let tasks = nodes.iter().enumerate().map(task).collect::<Result<_>>()?;
+        Ok(Transformed::yes(Arc::new(GatherExec { tasks, properties: step.properties().clone() }) as Plan))
     })?;
     Ok(head.data)
 }
@@ -147,16 +157,21 @@ pub(super) fn in_one_request(cut: Plan, nodes: &[NodeId]) -> Result<Plan> {
 /// The rows of a stage: partition `i` is what its task on node `i` gives.
 #[derive(Debug)]
 struct GatherExec {
-    /// No child: it runs elsewhere, and is bounded there.
-    stage: Plan,
+    tasks: Vec<Task>,
     /// Those of the boundary in whose place it stands.
     properties: Arc<PlanProperties>,
-    nodes: Vec<NodeId>,
+}
+
+#[derive(Debug)]
+enum Task {
+    /// No child of the plan: it is made ready as on any other node.
+    Here(Plan),
+    There(NodeId, Bytes),
 }
 
 impl DisplayAs for GatherExec {
     fn fmt_as(&self, _kind: DisplayFormatType, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "GatherExec: nodes={}", self.nodes.len())
+        write!(f, "GatherExec: nodes={}", self.tasks.len())
     }
 }
 
@@ -183,14 +198,12 @@ impl ExecutionPlan for GatherExec {
 
     fn execute(&self, partition: usize, context: Arc<TaskContext>) -> Result<SendableRecordBatchStream> {
         let scope = Scope::of(context.session_config())?;
-        let (node, task) = (self.nodes[partition], stage::task(&self.stage, partition)?);
-        if node == scope.placement().me() {
-            return stage::ready(task, &scope, context.memory_pool())?.execute(0, context);
+        match &self.tasks[partition] {
+            Task::Here(task) => stage::ready(task.clone(), &scope, context.memory_pool())?.execute(0, context),
+            Task::There(node, task) => {
+                let rows = stream::once(calls::task(scope, *node, task.clone())).try_flatten();
+                Ok(Box::pin(RecordBatchStreamAdapter::new(self.schema(), rows.map_err(Error::inside))))
+            }
         }
-        let rows = async move {
-            let task = Codec { scope: scope.clone() }.encode(task)?;
-            calls::task(scope, node, task).await
-        };
-        Ok(Box::pin(RecordBatchStreamAdapter::new(self.schema(), stream::once(rows).try_flatten().map_err(Error::inside))))
     }
 }

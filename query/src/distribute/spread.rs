@@ -104,7 +104,7 @@ pub(crate) async fn spread(
 /// The stages that were cut of `whole`, on the shortest way that they can take.
 async fn on_its_way(
     engine: &Inner,
-    scope: &Scope,
+    scope: &Arc<Scope>,
     cut: Arc<dyn ExecutionPlan>,
     whole: &Arc<dyn ExecutionPlan>,
     purpose: Purpose,
@@ -114,7 +114,9 @@ async fn on_its_way(
     }
     let nodes = scope.placement().nodes_of(&placement::shards_of(whole));
     match gather::one_partition_a_node(&cut, nodes.len())? {
-        Some(gathering) if purpose == Purpose::Run && engine.able.are_all(scope, &nodes).await => gather::in_one_request(gathering, &nodes),
+        Some(gathering) if purpose == Purpose::Run && engine.able.are_all(scope, &nodes).await => {
+            gather::in_one_request(gathering, &nodes, scope)
+        }
         gathering => Ok(gathering.unwrap_or(cut)),
     }
 }

@@ -270,7 +270,7 @@ impl ExecutionPlan for ShardScanExec {
         Ok(Arc::new(statistics))
     }
 
-    /// Notes the filters that change while the query runs; the rows that they leave out stay in the answer.
+    /// A sweep notes the filters that change while the query runs; the rows that they leave out stay in the answer.
     fn handle_child_pushdown_result(
         &self,
         phase: FilterPushdownPhase,
@@ -279,7 +279,7 @@ impl ExecutionPlan for ShardScanExec {
     ) -> Result<FilterPushdownPropagation<Arc<dyn ExecutionPlan>>> {
         let changing: Vec<_> = filters.parent_filters.iter().map(|f| f.filter.clone()).filter(changes).collect();
         let answer = FilterPushdownPropagation::with_parent_pushdown_result(vec![PushedDown::No; filters.parent_filters.len()]);
-        if phase != FilterPushdownPhase::Post || changing.is_empty() {
+        if phase != FilterPushdownPhase::Post || changing.is_empty() || self.parts.sweep.is_none() {
             return Ok(answer);
         }
         let mut linked = self.clone();

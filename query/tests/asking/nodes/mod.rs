@@ -22,13 +22,16 @@ use crate::node::{Node, stale};
 const HOUR: i64 = 3_600_000_000_000;
 
 /// Every shape of plan that is cut in another way.
-const QUESTIONS: [&str; 53] = [
+const QUESTIONS: [&str; 56] = [
     "SELECT count(*), sum(steps), min(time), max(celsius) FROM phone",
     "SELECT device_id, count(*) AS n, avg(celsius) AS c FROM phone GROUP BY device_id ORDER BY device_id",
     "SELECT os, time_bucket('6h', time) AS t, count(*) AS n, sum(steps) AS s FROM phone GROUP BY os, t ORDER BY os, t",
     "SELECT device_id, time, celsius FROM phone ORDER BY celsius DESC, device_id, time LIMIT 7",
     "SELECT device_id, time, celsius FROM phone ORDER BY time DESC, device_id LIMIT 5",
     "SELECT DISTINCT os FROM phone ORDER BY os",
+    "SELECT steps, count(DISTINCT device_id) AS d, count(DISTINCT os) FILTER (WHERE celsius > 45) AS o FROM phone GROUP BY steps ORDER BY steps",
+    "SELECT count(*) AS n FROM phone WHERE steps + 1 IN (SELECT x FROM (VALUES (1), (2)) t(x))",
+    "SELECT count(*) AS n FROM phone JOIN (VALUES (1), (2)) t(x) ON steps = x WHERE device_id <> 'x' AND celsius < 25",
     "SELECT count(*) FROM (SELECT * FROM phone LIMIT 13)",
     "SELECT device_id, time FROM phone ORDER BY time LIMIT 9223372036854775807 OFFSET 10",
     "SELECT count(*) AS n FROM phone a JOIN phone b ON a.device_id = b.device_id AND a.time = b.time WHERE a.steps > b.steps - 1",
