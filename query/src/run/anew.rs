@@ -1,6 +1,6 @@
 //! A query that fails before its asker has heard anything begins anew, where that can help.
 //!
-//! It does so once when a node was lost; a few times when shards were split or the schema is newer than the plan; for some seconds when a
+//! It does so once when a node was lost; a few times when shards were split; for some seconds when the schema is newer than the plan, or a
 //! shard has moved or has no leader. Once the answer has begun, an error ends it (docs/rules.md#10).
 
 use std::collections::{BTreeSet, HashMap};
@@ -26,6 +26,8 @@ use crate::{Result, wide_rows};
 const LEADER_PATIENCE: Duration = Duration::from_secs(8);
 /// The same for each election, however long the query has worked before.
 const LEAST_PATIENCE: Duration = Duration::from_secs(3);
+/// How long a query begins anew while a table gets one new column after the other.
+const SCHEMA_PATIENCE: Duration = Duration::from_secs(2);
 /// So long before its deadline a query says what it waits for.
 const BEFORE_DEADLINE: Duration = Duration::from_millis(200);
 /// How long a query waits until a split shard's halves can be read; one that is content with older rows waits for a replica.
@@ -186,9 +188,10 @@ impl Failed {
                 self.count < 5 + left_out || self.since.elapsed() < LEADER_PATIENCE
             }
             // Others may keep adding to the table, or a shard be split again, meanwhile.
-            Error::StaleSchema { .. }
-            | Error::Storage(storage::Error::StaleSchema { .. })
-            | Error::Cluster(cluster::Error::RangeChanged { .. }) => self.count < 5 + left_out,
+            Error::StaleSchema { .. } | Error::Storage(storage::Error::StaleSchema { .. }) => {
+                self.count < 5 + left_out || self.since.elapsed() < SCHEMA_PATIENCE
+            }
+            Error::Cluster(cluster::Error::RangeChanged { .. }) => self.count < 5 + left_out,
             _ => self.count < 1 + left_out,
         }
     }
