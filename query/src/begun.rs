@@ -1,7 +1,8 @@
 //! An answer that has begun, on its way to who asked: until its rows end, the deadline passes, somebody kills the query, or nobody wants it.
 //!
-//! Its second batch of rows, or the end, is there, because until then a query can begin anew ([`crate::run`]).
+//! More rows than make one batch, or the end, are there, because until then a query can begin anew ([`crate::run`]).
 
+use std::collections::VecDeque;
 use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -21,9 +22,11 @@ use crate::distribute::gathered;
 use crate::error::Error;
 use crate::panics::Until;
 use crate::running::Ticket;
-use crate::scope::Scope;
+use crate::scope::{BATCH_ROWS, Scope};
 use crate::stop::Stop;
 
+/// Bytes that the rows may keep alive which are held back, beside two batches.
+const HELD_BYTES: usize = 16 << 20;
 /// An answer of so many rows and bytes at most is written by whoever asked: handing it to another thread takes longer.
 const LITTLE_ROWS: usize = 100;
 const LITTLE_BYTES: usize = 64 << 10;
@@ -80,17 +83,22 @@ pub(crate) struct Answering {
 }
 
 impl Answering {
-    /// Waits for the first rows of a run, and for the second, or for the end: most answers are one batch, and whole then.
+    /// Waits for the end of a run, or for two batches at least and more rows than are held back. Most answers are whole then, though
+    /// each shard has given its few rows by itself, and one that cannot be read says so after the others.
     pub(crate) async fn begin(scope: Held, mut rows: Rows) -> Result<Answering> {
-        let first = rows.stream.try_next().await?;
-        let second = if first.is_some() { rows.stream.try_next().await? } else { None };
-        let (schema, is_over) = (rows.stream.schema(), second.is_none());
-        rows.stream = match second {
-            Some(second) => {
-                Box::pin(RecordBatchStreamAdapter::new(schema, stream::once(std::future::ready(Ok(second))).chain(rows.stream)))
-            }
-            None => Box::pin(EmptyRecordBatchStream::new(schema)),
-        };
+        let (mut held, mut held_rows, mut held_bytes) = (VecDeque::new(), 0, 0);
+        let schema = rows.stream.schema();
+        while held.len() < 2 || (held_rows <= BATCH_ROWS && held_bytes <= HELD_BYTES) {
+            let Some(batch) = rows.stream.try_next().await? else {
+                rows.stream = Box::pin(EmptyRecordBatchStream::new(schema.clone()));
+                break;
+            };
+            held_rows += batch.num_rows().max(1);
+            held_bytes += batch.get_array_memory_size();
+            held.push_back(batch);
+        }
+        let (first, is_over) = (held.pop_front(), held.is_empty());
+        rows.stream = Box::pin(RecordBatchStreamAdapter::new(schema, stream::iter(held).map(Ok).chain(rows.stream)));
         Ok(Answering { scope, rows, first, is_over })
     }
 

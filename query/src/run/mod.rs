@@ -1,6 +1,6 @@
 //! One statement's journey: placed, planned, run where its shards are, answered.
 //!
-//! The steps are [`Question::begin`] and [`Question::execute`]. The second batch of rows, or the end, is awaited before the asker hears
+//! The steps are [`Question::begin`] and [`Question::execute`]. More rows than make one batch, or the end, are awaited before the asker hears
 //! anything, because until then a query can begin [`anew`].
 
 mod anew;

@@ -227,6 +227,32 @@ async fn a_join_without_an_equality_whose_side_does_not_fit_is_over_the_bound() 
     node.cluster.shutdown().await;
 }
 
+/// Until then the query can begin anew.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_few_rows_in_several_batches_are_held_back_until_the_end() {
+    let node = Node::start().await;
+    let fails_late =
+        "SELECT 1 UNION ALL SELECT 2 UNION ALL SELECT 3 UNION ALL SELECT 1 / (max(value) - 3000000) FROM generate_series(1, 3000000)";
+    assert!(matches!(node.engine.run("default", fails_late, RunOptions::default()).await, Err(Error::Sql { .. })));
+    node.cluster.shutdown().await;
+}
+
+/// Two shards spill into one repartition at the same time in some of the runs.
+#[tokio::test(flavor = "multi_thread")]
+async fn groups_that_spill_are_answered_or_over_the_bound_and_never_wait() {
+    let node = Node::with(|o| o.memory_bytes = 4 << 20).await;
+    let lines: Vec<String> = (0..100_000).map(|i| format!("phone,device_id=p{} v={i}i {i}", i % 50)).collect();
+    node.write(&lines.join("\n")).await;
+    node.ask("FLUSH").await;
+    for _ in 0..10 {
+        match node.csv("SELECT count(*) AS n FROM (SELECT v, max(time) FROM phone GROUP BY v)", RunOptions::default()).await {
+            Ok(answer) => assert_eq!(answer, "n\n100000\n"),
+            Err(e) => assert!(matches!(e, Error::OverMemory { .. }), "{e}"),
+        }
+    }
+    node.cluster.shutdown().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_sort_with_a_large_limit_goes_to_disk_like_any_other() {
     let node = Node::with(|o| o.memory_bytes = 48 << 20).await;
