@@ -19,7 +19,7 @@ use hyper::body::Incoming;
 use model::catalog::TableIndex;
 use model::{Catalog, Epoch, NodeId, ShardId, Timestamp};
 use parking_lot::Mutex;
-use tokio::sync::OnceCell;
+use tokio::sync::{OnceCell, SetOnce};
 
 use crate::distribute::head::Head;
 use crate::distribute::{Placement, calls};
@@ -90,6 +90,8 @@ pub(crate) struct Scope {
     /// Whether scans say in which order their rows come. Not below window functions: DataFusion turns those round that want the
     /// opposite order, and of some gives the values of the order that they then have.
     pub declares_order: AtomicBool,
+    /// Why a node has not taken its part of the plan.
+    pub plan_refused: SetOnce<Told>,
     /// Which node reads which shard.
     placement: ArcSwap<Placement>,
     /// Whether another node coordinates it.
@@ -154,6 +156,7 @@ impl Scope {
             placement: ArcSwap::from_pointee(setting.placement),
             visiting: false,
             guests: AtomicUsize::new(1),
+            plan_refused: SetOnce::new(),
             points: Mutex::default(),
             visits: Mutex::default(),
             touched: Mutex::default(),
@@ -186,6 +189,7 @@ impl Scope {
             cluster,
             visiting: true,
             guests: AtomicUsize::new(0),
+            plan_refused: SetOnce::new(),
             points: Mutex::default(),
             visits: Mutex::default(),
             touched: Mutex::default(),

@@ -8,7 +8,10 @@ use std::task::{Context, Poll};
 use async_trait::async_trait;
 use cluster::peer::Lane;
 use datafusion::common::{DataFusionError, Result};
+use datafusion::execution::SendableRecordBatchStream;
+use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
 use datafusion_distributed::{ChannelResolver, WorkerChannel, WorkerResolver, grpc};
+use futures::{StreamExt, stream};
 use http::{Request, Response, StatusCode};
 use http_body_util::BodyExt;
 use model::NodeId;
@@ -19,6 +22,18 @@ use url::Url;
 use crate::distribute::calls::lost;
 use crate::scope::Scope;
 use crate::told::Told;
+
+/// The request that brings a stage's task its plan, and that the task lives as long as.
+pub(super) const CHANNEL: &str = "/worker.WorkerService/CoordinatorChannel";
+
+/// The rows of a plan in stages, which fail as soon as a node has not taken its part. The engine looks at that when the rows have ended, and a
+/// node that has started meanwhile waits ten seconds for the plan whose rows it is asked for.
+pub(crate) fn unless_refused(rows: SendableRecordBatchStream, scope: Arc<Scope>) -> SendableRecordBatchStream {
+    let (schema, waiting) = (rows.schema(), scope.clone());
+    let rows = rows.take_until(async move { _ = waiting.plan_refused.wait().await });
+    let why = stream::once(async move { scope.plan_refused.get().map(|told| Err(told.clone().error().inside())) });
+    Box::pin(RecordBatchStreamAdapter::new(schema, rows.chain(why.filter_map(std::future::ready))))
+}
 
 /// A node's name among stages.
 pub(super) fn url(node: NodeId) -> Url {
@@ -89,6 +104,15 @@ impl Service<Request<Body>> for Channel {
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let this = self.clone();
-        Box::pin(async move { Ok(this.send(request).await) })
+        Box::pin(async move {
+            let (scope, brings_plan) = (this.scope.clone(), request.uri().path() == CHANNEL);
+            let response = this.send(request).await;
+            if brings_plan
+                && let Some(told) = tonic::Status::from_header_map(response.headers()).and_then(|status| Told::find(status.message()))
+            {
+                let _ = scope.plan_refused.set(told); // The first reason stays.
+            }
+            Ok(response)
+        })
     }
 }

@@ -38,6 +38,7 @@ use tracing::Instrument;
 use crate::Result;
 use crate::answer::Task;
 use crate::distribute::calls::{KILL, LAG, NOT_ASKED, QUERIES, REFUSED, RUN, RUNS_TASKS, SCAN, SCANNED, Statement, TASK, VISIT};
+use crate::distribute::channels::CHANNEL;
 use crate::distribute::head::Head;
 use crate::distribute::leaf::{Codec, Leaf};
 use crate::distribute::rows::{self, End};
@@ -52,8 +53,6 @@ use crate::told::Told;
 
 /// Stages of plans.
 const STAGES: &str = "/worker.WorkerService/";
-/// The request that a stage's task lives as long as.
-const CHANNEL: &str = "/worker.WorkerService/CoordinatorChannel";
 /// Bytes of a request that is read whole: a statement, or a task or a scan with a long list of tag values.
 const MAX_BODY_BYTES: usize = 64 << 20;
 

@@ -36,6 +36,7 @@ mod stage;
 pub(crate) mod visits;
 pub(crate) mod whole;
 
+pub(crate) use channels::unless_refused;
 pub(crate) use datafusion_distributed::Worker;
 pub use door::PeerService;
 pub(crate) use gather::Able;

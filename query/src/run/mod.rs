@@ -30,7 +30,7 @@ use crate::carry_out::carry_out;
 use crate::catalog::{is_asked_about, is_readable};
 use crate::command::Command;
 use crate::distribute::placement::{only_scans, shards_of};
-use crate::distribute::{Avoid, Course, Placement, Purpose, calls, explained, spread};
+use crate::distribute::{Avoid, Course, Placement, Purpose, calls, explained, spread, unless_refused};
 use crate::engine::{Consistency, DEFAULT_MAX_LAG, Inner, Partial, RunOptions, Shortcuts, Verbs};
 use crate::error::Error;
 use crate::panics::{self, Until};
@@ -246,7 +246,7 @@ impl Question {
                 let plan = wide_rows::bounded(plan, scope.batch_rows, context.memory_pool())?;
                 scope.await_lag();
                 shards.iter().for_each(|shard| scope.touch(*shard));
-                Ok(Rows { stream: execute_stream(plan.clone(), context)?, spread: Some(plan) })
+                Ok(Rows { stream: unless_refused(execute_stream(plan.clone(), context)?, scope.clone()), spread: Some(plan) })
             }
             // What is elsewhere is read from there, row by row.
             Course::Here | Course::There(_) => {

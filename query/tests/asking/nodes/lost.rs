@@ -486,3 +486,14 @@ async fn a_node_that_is_cut_off_does_not_say_that_a_name_is_not_there() {
     assert_eq!(wrong, model::ErrorKind::YourRequest);
     fleet.end().await;
 }
+
+/// A node that starts refuses the plan, and is there a moment later to be asked for its rows.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_plan_that_a_node_has_not_taken_is_not_waited_for() {
+    let fleet = Fleet::start(&["storage", "storage", "query"], 2, 1).await;
+    fill(fleet.node(2)).await;
+    fleet.forget("/worker.WorkerService/CoordinatorChannel");
+    let e = fleet.node(2).csv("SELECT count(*) FROM phone JOIN watch USING (device_id)", RunOptions::default()).await.unwrap_err();
+    assert!(e.to_string().contains("could not read shard") && e.to_string().contains("it answered 404"), "{e}");
+    fleet.end().await;
+}
