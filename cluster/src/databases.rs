@@ -7,11 +7,12 @@ use std::sync::Arc;
 use futures::future::join_all;
 use model::schema::{NewColumn, SchemaError};
 use model::{Catalog, DatabaseSchema, TableId, Timestamp};
-use storage::entry::Entry;
+use storage::entry::{Entry, WritePart};
 
 use crate::metadata::command::{Command, Decided};
 use crate::metadata::missing;
 use crate::node::Cluster;
+use crate::replica::Replica;
 use crate::{Error, Result};
 
 /// What became of a request for columns.
@@ -108,5 +109,21 @@ impl Cluster {
         for error in join_all(all).await.into_iter().filter_map(Result::err) {
             tracing::warn!(%error, "a shard is told later that tables were dropped");
         }
+    }
+
+    /// Tells a shard of the drops that it has missed, before it is given parts of these tables. It would acknowledge rows that nobody sees, of
+    /// a sender that has missed them too.
+    pub(crate) async fn drop_forgotten(&self, replica: &Replica, parts: &[WritePart]) -> Result<()> {
+        let catalog = self.catalog();
+        let tables = parts.iter().flat_map(|part| &part.batches).map(|batch| batch.table);
+        let mut missed: Vec<TableId> =
+            tables.filter(|table| catalog.has_forgotten(*table) && !replica.store().has_dropped(*table)).collect();
+        missed.sort_unstable();
+        missed.dedup();
+        for entry in Entry::drops(&missed) {
+            // Boxed: it is rare, and every write would hold its room.
+            Box::pin(replica.propose(entry)).await?;
+        }
+        Ok(())
     }
 }

@@ -225,7 +225,10 @@ impl Cluster {
                 async move {
                     let asked = async {
                         match (at, entry, part) {
-                            (At::Here(replica), _, Some(part)) => Ok(replica.write(part).await?.outcome),
+                            (At::Here(replica), _, Some(part)) => {
+                                self.drop_forgotten(&replica, std::slice::from_ref(&part)).await?;
+                                Ok(replica.write(part).await?.outcome)
+                            }
                             (At::There(node), Some(entry), _) => self.hand_on(shard, node, entry).await,
                             _ => unreachable!("one of the two was made"),
                         }

@@ -181,6 +181,7 @@ impl Cluster {
                 _ => return Err(unreadable("an entry that is no part")),
             }
         }
+        self.drop_forgotten(replica, &parts).await?;
         let answers = futures::future::join_all(parts.into_iter().map(|part| replica.write(part))).await;
         let answers: Vec<PartAnswer> = answers
             .into_iter()

@@ -632,3 +632,25 @@ async fn a_drop_is_done_though_a_shard_cannot_be_told_and_it_is_told_later() {
     world.start(&[dead], None).await;
     wait("its rows to be gone", || async { world.node(dead).files().is_empty().then_some(()) }).await;
 }
+
+/// It has no file of the table, by which it would find out.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_shard_that_has_missed_a_drop_acknowledges_no_rows_of_the_table() {
+    let mut world = World::new(&["storage", "storage", "storage"], 3);
+    world.replicas = Some(1);
+    world.start(&[0, 1, 2], Some(3)).await;
+    let tables = [world.table_named(TABLE).await, world.table_named("watch").await];
+    let dead = world.leader(ShardId(0)).await;
+    let alive = (dead + 1) % 3;
+    let parts = tables.each_ref().map(|table| {
+        let mut parts = (0..).map(|device| part(world.node(alive), table, device, &format!("phone-{device}"), &[(0, 1.0)]));
+        parts.find(|(range, _)| range.shard == ShardId(0)).expect("some device is of this shard").1
+    });
+    world.kill(dead);
+    world.node(alive).drop_database(DATABASE).await.expect("it is decided");
+    world.start(&[dead], None).await;
+    world.node(dead).refresh().await.expect("the metadata is led");
+    for (sender, part) in [alive, dead].into_iter().zip(parts) {
+        assert_eq!(*world.node(sender).write(ShardId(0), part).await.expect("it is led").outcome(), Outcome::Dropped, "node {sender}");
+    }
+}

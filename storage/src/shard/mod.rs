@@ -318,6 +318,11 @@ impl Shard {
         Ok(Some(edit))
     }
 
+    /// Whether a table was dropped, as of the last entry applied.
+    pub fn has_dropped(&self, table: TableId) -> bool {
+        self.view().dropped.contains_key(&table.0)
+    }
+
     /// The instants before which each database's rows are dropped, as of the last entry applied.
     pub fn cutoffs(&self) -> BTreeMap<DatabaseId, Timestamp> {
         let view = self.view();
