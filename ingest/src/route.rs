@@ -5,7 +5,7 @@
 
 use cluster::ShardMap;
 use cluster::shard_map::ShardRange;
-use model::{DatabaseId, PointBatch, routing_hash};
+use model::{DatabaseId, PointBatch, TableId, routing_hash};
 
 use crate::line_protocol::ParsedBatch;
 
@@ -23,14 +23,18 @@ pub(crate) struct ShardPart {
 pub(crate) enum Rows {
     /// All of them.
     All,
-    /// Those that lay in these ranges of an older map: the others are stored already.
-    In(Vec<ShardRange>),
+    /// Those that lay in these ranges of an older map: the others are stored already. And all of tables that were made after the newest one of
+    /// that time: in one that was made anew tags have other places, and a series without the routing tag has another hash.
+    In { ranges: Vec<ShardRange>, newest_table: TableId },
 }
 
 impl Rows {
     /// What is to be routed of a batch.
     fn of(&self, batch: PointBatch, database: DatabaseId) -> Option<PointBatch> {
-        let Rows::In(ranges) = self else { return Some(batch) };
+        let ranges = match self {
+            Rows::In { ranges, newest_table } if batch.table <= *newest_table => ranges,
+            _ => return Some(batch),
+        };
         let wanted = |series| {
             let hash = routing_hash(database, batch.key(series));
             u32::from(ranges.iter().any(|r| r.start <= hash && hash <= r.last))
@@ -58,7 +62,7 @@ pub(crate) fn route(batches: Vec<ParsedBatch>, map: &ShardMap, database: Databas
 
 #[cfg(test)]
 mod tests {
-    use model::{ColumnId, FieldColumn, SeriesKey, TableId, Values};
+    use model::{ColumnId, FieldColumn, SeriesKey, Values};
 
     use super::*;
 
@@ -125,7 +129,7 @@ mod tests {
         let (old, new) = (ShardMap::even(3), ShardMap::even(8));
         let changed = old.ranges[1].clone();
         let all = route(parsed(1, &names, &old), &old, DATABASE, &Rows::All);
-        let again = route(parsed(1, &names, &new), &new, DATABASE, &Rows::In(vec![changed.clone()]));
+        let again = route(parsed(1, &names, &new), &new, DATABASE, &Rows::In { ranges: vec![changed.clone()], newest_table: TableId(1) });
         let of_changed = all.iter().find(|p| p.range == changed).expect("300 devices reach 3 shards");
         assert_eq!(rows(&again), rows(std::slice::from_ref(of_changed)));
     }

@@ -87,6 +87,8 @@ impl Ingest {
             },
         };
         let mut rows = Rows::All;
+        // The ranges that have stored a part under the request's key.
+        let mut keyed: Vec<ShardRange> = Vec::new();
         for _ in 0..ROUTES {
             let map = self.cluster.shard_map();
             let known = database.id;
@@ -102,14 +104,22 @@ impl Ingest {
                 return match &rows {
                     Rows::All => Ok(written),
                     // Other shards have stored their parts already, so it cannot be said that nothing is stored.
-                    Rows::In(changed) => Err(Error::Moving { shard: changed[0].shard }),
+                    Rows::In { ranges, .. } => Err(Error::Moving { shard: ranges[0].shard }),
                 };
             }
             // Nothing of the rows: a retry may have fewer, where a table was dropped or a retention has passed since. Only a database
             // that was made anew has never had them.
             let number = origin.map(|origin| (origin, u64::from(database.id.0)));
             let parts = route(parsed.batches, &map, database.id, &rows);
-            let Left { moved, dropped } = self.propose(parts, number, arrival.at).await?;
+            if matches!(rows, Rows::All) {
+                keyed.clear();
+            }
+            let before = keyed.len();
+            keyed.extend(number.iter().flat_map(|_| &parts).map(|part| part.range.clone()));
+            // A second part under the same key would be taken for a repeat of the first.
+            let is_first =
+                |range: &ShardRange| !keyed[..before].iter().any(|stored| stored.start <= range.last && range.start <= stored.last);
+            let Left { moved, dropped } = self.propose(parts, |range| number.filter(|_| is_first(range)), arrival.at).await?;
             if moved.is_empty() && dropped.is_empty() {
                 written.stored = rows_parsed > 0;
                 self.metrics.observe(started.elapsed());
@@ -118,7 +128,11 @@ impl Ingest {
             if !moved.is_empty() && !self.cluster.wait_for_other_ranges(&moved, SPLIT_PATIENCE).await {
                 return Err(Error::Moving { shard: moved[0].shard });
             }
-            rows = Rows::In([&moved[..], &dropped].concat());
+            let ranges = [&moved[..], &dropped].concat();
+            let sent = keyed.split_off(before);
+            keyed.extend(sent.into_iter().filter(|range| !ranges.contains(range)));
+            let newest_table = database.tables.values().map(|table| table.id).max().expect("the parts were of some table");
+            rows = Rows::In { ranges, newest_table };
             if !dropped.is_empty() {
                 // This node had not heard of it yet.
                 Box::pin(self.cluster.refresh()).await?;
@@ -129,7 +143,7 @@ impl Ingest {
             }
         }
         match rows {
-            Rows::In(changed) => Err(Error::Moving { shard: changed[0].shard }),
+            Rows::In { ranges, .. } => Err(Error::Moving { shard: ranges[0].shard }),
             Rows::All => Err(Error::SchemaMoving { database: database.name.to_string() }),
         }
     }
@@ -308,21 +322,32 @@ impl Ingest {
         parsed
     }
 
-    /// Proposes the parts to their shards, all at once. Gives the ranges whose rows are not stored. `number` is that of a request
-    /// with a key: who numbers it, and its number.
-    async fn propose(&self, mut parts: Vec<ShardPart>, number: Option<(u128, u64)>, arrived: Timestamp) -> Result<Left, Error> {
+    /// Proposes the parts to their shards, all at once. Gives the ranges whose rows are not stored. `number` gives that of a request
+    /// with a key, for a range: who numbers it, and its number.
+    async fn propose(
+        &self,
+        mut parts: Vec<ShardPart>,
+        number: impl Fn(&ShardRange) -> Option<(u128, u64)>,
+        arrived: Timestamp,
+    ) -> Result<Left, Error> {
         // A single part, which most requests are, needs no gathering.
         if parts.len() == 1 {
-            let (sent, (shard, part)) = self.numbered(parts.remove(0), number, arrived);
+            let (sent, (shard, part)) = self.numbered(parts.remove(0), &number, arrived);
             return gather([(sent, self.cluster.write(shard, part).await)]);
         }
-        let (sent, parts): (Vec<Sent>, Vec<_>) = parts.into_iter().map(|part| self.numbered(part, number, arrived)).unzip();
+        let (sent, parts): (Vec<Sent>, Vec<_>) = parts.into_iter().map(|part| self.numbered(part, &number, arrived)).unzip();
         gather(sent.into_iter().zip(self.cluster.write_all(parts).await))
     }
 
     /// A part as its shard takes it, and what is to be known when it is answered.
-    fn numbered(&self, part: ShardPart, number: Option<(u128, u64)>, arrived: Timestamp) -> (Sent, (ShardId, WritePart)) {
+    fn numbered(
+        &self,
+        part: ShardPart,
+        number: impl Fn(&ShardRange) -> Option<(u128, u64)>,
+        arrived: Timestamp,
+    ) -> (Sent, (ShardId, WritePart)) {
         let ShardPart { range, batches } = part;
+        let number = number(&range);
         let (origin, sequence, retry_window) = match number {
             Some((origin, sequence)) => (origin, sequence, RetryWindow::Day),
             None => (self.options.origin, self.next_sequence.fetch_add(1, Relaxed), RetryWindow::Recent),

@@ -101,6 +101,24 @@ async fn a_line_that_fits_since_a_drop_is_stored() {
     assert_eq!(answer.status, 400, "{}", answer.text());
 }
 
+/// Such a series is routed by all its tags, by their places; and the shard that it then belongs to may have had its part of the request.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_line_without_the_routing_tag_is_stored_where_its_table_is_made_anew() {
+    let two = Two::start().await;
+    let others = lines(20, "v=1");
+    for host in 0..24 {
+        let line = format!("t{host},host=h{host} v=1 1\n");
+        two.ingest.stored("/write?db=d", &format!("t{host},old=1 v=1 1\n{others}")).await;
+        two.ingest.stored("/write?db=d", &line).await;
+        two.hold_news().await;
+        two.storage.cluster.drop_table("d", &format!("t{host}")).await.unwrap();
+        let key: &[&str] = if host % 2 == 0 { &["Idempotency-Key: k"] } else { &[] };
+        let answer = two.ingest.send("POST /write?db=d", key, format!("{line}{others}").as_bytes()).await;
+        assert_eq!(answer.status, 204, "{}", answer.text());
+        assert_eq!(two.storage.rows("d", &format!("t{host}")).await.len(), 1, "host {host}");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn no_row_is_left_out_where_a_database_is_made_anew_while_a_shard_is_split() {
     const DEVICES: usize = 60;
