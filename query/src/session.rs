@@ -28,7 +28,7 @@ use crate::latest::Latest;
 use crate::newest::NewestRows;
 use crate::operators::{BoundOperators, matched};
 use crate::scope::Scope;
-use crate::stop::stoppable;
+use crate::stop::{stoppable, stoppable_frames};
 use crate::stretches::GroupByStretches;
 use crate::sweep::Sweeping;
 use crate::{corrections, functions, spill};
@@ -169,8 +169,9 @@ struct Planner;
 #[async_trait]
 impl QueryPlanner for Planner {
     async fn create_physical_plan(&self, logical: &LogicalPlan, session: &dyn Session) -> Result<Arc<dyn ExecutionPlan>> {
-        let logical = matched(in_turn(logical)?)?;
+        let stop = &Scope::of(session.config())?.stop;
+        let logical = stoppable_frames(matched(in_turn(logical)?)?, stop)?;
         let plan = DefaultPhysicalPlanner::default().create_physical_plan(&logical, session).await?;
-        stoppable(plan, &Scope::of(session.config())?.stop)
+        stoppable(plan, stop)
     }
 }

@@ -4,9 +4,11 @@
 //! not: one that makes many batches from one (a join) feeding one that keeps them all (an aggregate), and a join whose
 //! filter lets nothing through. [`stoppable`] has joins take part in cooperative scheduling, and puts a [`Checked`]
 //! around their filters, which asks before every evaluation. A filter that keeps its thread for long hands the other
-//! tasks of that thread to another one, so that queries beside it go on.
+//! tasks of that thread to another one, so that queries beside it go on. [`stoppable_frames`] does the same for aggregates over windows.
 //!
-//! Not stopped before it is done: one call of one function on one batch, and a window function over one long frame.
+//! Not stopped before it is done: one call of one function on one batch.
+
+mod frames;
 
 use std::cell::Cell;
 use std::fmt;
@@ -31,6 +33,8 @@ use datafusion::physical_plan::joins::{
 use datafusion_proto::protobuf::PhysicalExprNode;
 
 use crate::error::Error;
+
+pub(crate) use self::frames::stoppable_frames;
 
 /// How long a filter may keep a thread before the thread's other tasks go elsewhere.
 const THREAD_HELD: Duration = Duration::from_millis(10);
