@@ -1,4 +1,4 @@
-//! `count(DISTINCT app)` of each of many groups, beside another aggregate.
+//! `count(DISTINCT app)` of each of many groups beside another aggregate, or of many partitions of a window.
 //!
 //! DataFusion gives each group a set with room for 512 texts, some 30 kB, and does not tell the memory pool of that room
 //! (datafusion-physical-expr-common 55.2, `ArrowBytesViewMap::new`). A hundred thousand groups took 3 GB, whatever the bound. Here a set begins
@@ -58,7 +58,11 @@ impl AggregateUDFImpl for Count {
     }
 
     fn accumulator(&self, args: AccumulatorArgs<'_>) -> Result<Box<dyn Accumulator>> {
-        self.0.inner().accumulator(args)
+        match distinct_texts(&args) {
+            // A window has one for each of its partitions.
+            Some(kind) => Ok(Box::new(Sets { kind: kind.clone(), sets: vec![Set::new()], bytes: 0 })),
+            None => self.0.inner().accumulator(args),
+        }
     }
 
     fn create_sliding_accumulator(&self, args: AccumulatorArgs<'_>) -> Result<Box<dyn Accumulator>> {
@@ -104,6 +108,7 @@ impl AggregateUDFImpl for Count {
 type Set = HashSet<Box<[u8]>>;
 
 /// The texts of each group.
+#[derive(Debug)]
 struct Sets {
     kind: DataType,
     sets: Vec<Set>,
@@ -183,12 +188,36 @@ impl GroupsAccumulator for Sets {
     }
 }
 
+/// Of a single group.
+impl Accumulator for Sets {
+    fn update_batch(&mut self, values: &[ArrayRef]) -> Result<()> {
+        GroupsAccumulator::update_batch(self, values, &vec![0; values[0].len()], None, 1)
+    }
+
+    fn merge_batch(&mut self, states: &[ArrayRef]) -> Result<()> {
+        GroupsAccumulator::merge_batch(self, states, &vec![0; states[0].len()], 1)
+    }
+
+    fn evaluate(&mut self) -> Result<ScalarValue> {
+        Ok(ScalarValue::Int64(Some(self.sets[0].len() as i64)))
+    }
+
+    fn state(&mut self) -> Result<Vec<ScalarValue>> {
+        let list = self.lists(self.sets[0].iter().map(AsRef::as_ref), std::iter::once(self.sets[0].len()))?;
+        Ok(vec![ScalarValue::List(Arc::new(list[0].as_list().clone()))])
+    }
+
+    fn size(&self) -> usize {
+        size_of::<Sets>() + GroupsAccumulator::size(self)
+    }
+}
+
 #[cfg(test)]
 mod tests {
-    use datafusion::arrow::array::StringArray;
+    use datafusion::arrow::array::{AsArray, StringArray};
     use datafusion::arrow::datatypes::Int64Type;
 
-    use super::*;
+    use super::{BooleanArray, DataType, EmitTo, GroupsAccumulator, Sets, cast};
 
     #[test]
     fn texts_of_any_type_are_counted_once_by_whichever_way_they_come_and_their_bytes_are_given_back() {
