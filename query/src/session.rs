@@ -22,6 +22,7 @@ use model::Timestamp;
 use parking_lot::Mutex;
 
 use crate::catalog::{CATALOG, Catalogs};
+use crate::corrections::kept_texts::as_plain_texts;
 use crate::corrections::may_fail::in_turn;
 use crate::engine::{Inner, Shortcuts};
 use crate::latest::Latest;
@@ -170,7 +171,7 @@ struct Planner;
 impl QueryPlanner for Planner {
     async fn create_physical_plan(&self, logical: &LogicalPlan, session: &dyn Session) -> Result<Arc<dyn ExecutionPlan>> {
         let stop = &Scope::of(session.config())?.stop;
-        let logical = stoppable_frames(matched(in_turn(logical)?)?, stop)?;
+        let logical = stoppable_frames(as_plain_texts(matched(in_turn(logical)?)?)?, stop)?;
         let plan = DefaultPhysicalPlanner::default().create_physical_plan(&logical, session).await?;
         stoppable(plan, stop)
     }

@@ -13,7 +13,7 @@
 //! | `decimals`, `one_nan`, `extremes`, `moving_sums` | floats: beside decimals, NaN, the greatest of a group, sums over a frame that moves |
 //! | `ordered_once`, `lead_lag`, `null_keys` | an order that says a thing twice; `lead` and `lag` with `IGNORE NULLS`; `RANGE` where the order is NULL |
 //! | `computed_keys` | an order by what it cannot reason about, which it refuses |
-//! | `distinct_texts` | memory that it takes for `count(DISTINCT …)` and does not count |
+//! | `distinct_texts`, `kept_texts` | memory that it takes for the texts of many groups and does not count |
 //! | `may_fail` | what may be an error, computed for rows that nobody asks for |
 //! | `plans` | its own rules, kept from plans that they get wrong |
 //!
@@ -21,6 +21,7 @@
 
 pub(crate) mod forget;
 pub(crate) mod ignored;
+pub(crate) mod kept_texts;
 pub(crate) mod may_fail;
 pub(crate) mod named_casts;
 pub(crate) mod not_in;
