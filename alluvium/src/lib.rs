@@ -15,18 +15,18 @@
 //! | [`client`] | the little HTTP client of the commands |
 //! | [`operate`] | what an operator asks of a running cluster |
 //! | [`print`] | rows as a table for eyes |
-//! | `huge_pages`, `open_files` | what the process asks of the system: memory given back, how many files and connections |
+//! | [`allocator`], `open_files` | what the process asks of the system: memory, how many files and connections |
 //! | [`exit`] | how a command ends: the exit codes |
 //! | [`commands`] | one file per command: flags, work, printing |
 
 // A connection's future holds those of all that a request may wait for, down to a raft group's end: more than 128 types deep.
 #![recursion_limit = "256"]
 
+pub mod allocator;
 pub mod client;
 pub mod commands;
 pub mod config;
 pub mod exit;
-mod huge_pages;
 pub mod listen;
 pub mod node;
 mod open_files;

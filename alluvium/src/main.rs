@@ -2,8 +2,10 @@
 
 use std::process::ExitCode;
 
+use alluvium::allocator::Allocator;
+
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: Allocator = Allocator;
 
 fn main() -> ExitCode {
     alluvium::commands::run(std::env::args_os().collect())

@@ -11,7 +11,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cluster::{Access, Clock, Cluster, trace};
-use datafusion::execution::memory_pool::{FairSpillPool, TrackConsumersPool};
 use datafusion::execution::object_store::ObjectStoreUrl;
 use datafusion::execution::runtime_env::RuntimeEnvBuilder;
 use futures::future::BoxFuture;
@@ -29,6 +28,8 @@ use crate::distribute::visits::Visits;
 use crate::distribute::whole::WentWhole;
 use crate::distribute::{self, Able, PeerService, Worker};
 use crate::error::Error;
+use crate::memory::pool::Pool;
+use crate::memory::spill;
 use crate::metrics::Metrics;
 use crate::panics::{self, Until};
 use crate::plan_cache::PlanCache;
@@ -206,10 +207,9 @@ impl Engine {
         }
         std::fs::create_dir_all(&options.spill_dir)
             .map_err(|e| failed(&format!("create the spill folder {}", options.spill_dir.display()), &e))?;
-        let consumers = std::num::NonZeroUsize::new(5).expect("5 is not 0");
         let env = RuntimeEnvBuilder::new()
-            .with_memory_pool(Arc::new(TrackConsumersPool::new(FairSpillPool::new(options.memory_bytes), consumers)))
-            .with_disk_manager_builder(crate::spill::disk(&options)?)
+            .with_memory_pool(Arc::new(Pool::new(options.memory_bytes)))
+            .with_disk_manager_builder(spill::disk(&options)?)
             .build_arc()?;
         // The one store that DataFusion registers by itself: the server's own files.
         env.deregister_object_store(ObjectStoreUrl::local_filesystem().as_ref())?;
@@ -227,7 +227,7 @@ impl Engine {
         let after = cluster.peers().map_or(0, |_| numbers_of(cluster.node_id()).start);
         let inner = Arc::new_cyclic(|engine| Inner {
             worker: distribute::worker(engine.clone(), env.clone()),
-            sessions: Sessions::new(env, options.threads),
+            sessions: Sessions::new(env, &options),
             running: Running::new(after, options.max_concurrent, options.max_concurrent_per_token, metrics.clone()),
             plans: PlanCache::default(),
             went_whole: WentWhole::default(),

@@ -333,10 +333,7 @@ impl From<DataFusionError> for Error {
             return Error::Sql { message: "the regular expression is too large: it repeats too much, too often".to_owned(), place };
         }
         match e.find_root() {
-            // Before that it lists who holds how much.
-            DataFusionError::ResourcesExhausted(message) => {
-                Error::OverMemory { message: first_line(message.rsplit_once("\nError: ").map_or(message.as_str(), |(_, why)| why)) }
-            }
+            DataFusionError::ResourcesExhausted(message) => Error::OverMemory { message: first_line(message) },
             DataFusionError::Internal(message) if MISTAKES.iter().any(|mistake| message.contains(mistake)) => {
                 Error::Sql { message: first_line(message), place }
             }
@@ -491,8 +488,7 @@ mod tests {
 
     #[test]
     fn who_wants_too_much_memory_hears_how_much() {
-        let all = "Additional allocation failed for a with top memory consumers as:\n  b#1 consumed 9 B.\nError: 5 B for a";
-        let e = Error::from(DataFusionError::ResourcesExhausted(all.to_owned()));
+        let e = Error::from(DataFusionError::ResourcesExhausted("5 B for a".to_owned()).context("Not enough memory to continue"));
         assert_eq!(e.to_string(), "the query needs more memory than it may have: 5 B for a");
     }
 

@@ -13,7 +13,7 @@
 //! | `limits` | is this text small and flat enough to be planned? |
 //! | `command`, `carry_out` | `FLUSH`, `CREATE DATABASE`, … : what was said; having it done |
 //! | `allowed` | may this plan run? (nothing that writes, nothing that touches the server's files) |
-//! | `spill` | where queries put what does not fit into memory |
+//! | [`memory`] | what queries may hold, what they do hold, and where they put the rest |
 //! | `session`, `catalog`, `scope` | DataFusion's settings; tables as SQL sees them; what the scans of one query share |
 //! | `subqueries` | those that stand for one value, answered first |
 //! | `sweep` | which scans can stop early when only the newest rows are wanted |
@@ -42,6 +42,7 @@ pub mod answer;
 pub mod engine;
 pub mod error;
 pub mod http;
+pub mod memory;
 pub mod metrics;
 pub mod sources;
 
@@ -71,7 +72,6 @@ mod running;
 mod scope;
 mod session;
 mod shard_scan;
-mod spill;
 mod stop;
 mod stretches;
 mod subqueries;

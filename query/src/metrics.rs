@@ -1,7 +1,9 @@
 //! What is counted about queries. The program owns the registry and `/metrics`.
 
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::counter::Counter;
-use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 
@@ -56,5 +58,17 @@ impl Metrics {
             self.begun_anew.clone(),
         );
         registry.register("alluvium_query_plans_reused", "Queries that found their plan ready made", self.plans_reused.clone());
+        registry.register_collector(Box::new(Held));
+    }
+}
+
+/// Added up when it is asked for.
+#[derive(Debug)]
+struct Held;
+
+impl Collector for Held {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> std::fmt::Result {
+        let held = ConstGauge::new(crate::memory::heap::held() as i64);
+        held.encode(encoder.encode_descriptor("alluvium_query_held_bytes", "Memory that running queries hold", None, held.metric_type())?)
     }
 }

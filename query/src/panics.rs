@@ -17,6 +17,7 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 
 use crate::error::Error;
+use crate::memory::heap::Payer;
 
 /// The name of threads that run queries.
 pub(crate) const THREAD: &str = "query";
@@ -70,23 +71,26 @@ pub(crate) fn noted<F: Future>(query: Arc<str>, work: F) -> impl Future<Output =
     QUERY.scope(query, work)
 }
 
-/// Gives the query of a task on to those that it spawns.
+/// Gives the query of a task, and who pays for its memory, on to those that it spawns.
 struct Inherited;
 
 type Anything = Box<dyn Any + Send>;
 
 impl JoinSetTracer for Inherited {
     fn trace_future(&self, work: BoxFuture<'static, Anything>) -> BoxFuture<'static, Anything> {
+        let work = Payer::current().pays_task(work);
         match QUERY.try_with(Arc::clone) {
             Ok(query) => QUERY.scope(query, work).boxed(),
-            Err(_) => work,
+            Err(_) => work.boxed(),
         }
     }
 
     fn trace_block(&self, work: Box<dyn FnOnce() -> Anything + Send>) -> Box<dyn FnOnce() -> Anything + Send> {
+        let payer = Payer::current();
+        let work = move || payer.pays(work);
         match QUERY.try_with(Arc::clone) {
             Ok(query) => Box::new(move || QUERY.sync_scope(query, work)),
-            Err(_) => work,
+            Err(_) => Box::new(work),
         }
     }
 }

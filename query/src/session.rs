@@ -24,15 +24,16 @@ use parking_lot::Mutex;
 use crate::catalog::{CATALOG, Catalogs};
 use crate::corrections::kept_texts::as_plain_texts;
 use crate::corrections::may_fail::in_turn;
-use crate::engine::{Inner, Shortcuts};
+use crate::engine::{Inner, QueryOptions, Shortcuts};
 use crate::latest::Latest;
+use crate::memory::spill;
 use crate::newest::NewestRows;
 use crate::operators::{BoundOperators, matched};
 use crate::scope::Scope;
 use crate::stop::{stoppable, stoppable_frames};
 use crate::stretches::GroupByStretches;
 use crate::sweep::Sweeping;
-use crate::{corrections, functions, spill};
+use crate::{corrections, functions};
 
 /// Sessions kept ready; a node with more databases makes them anew.
 const KEPT: usize = 64;
@@ -46,6 +47,7 @@ const MIN_PARTITIONS: usize = 2;
 pub(crate) struct Sessions {
     env: Arc<RuntimeEnv>,
     partitions: usize,
+    memory_bytes: usize,
     bare: SessionConfig,
     /// A session of which only the functions are used.
     functions: OnceLock<SessionState>,
@@ -53,11 +55,11 @@ pub(crate) struct Sessions {
 }
 
 impl Sessions {
-    pub(crate) fn new(env: Arc<RuntimeEnv>, threads: usize) -> Sessions {
-        let partitions = threads.max(MIN_PARTITIONS);
+    pub(crate) fn new(env: Arc<RuntimeEnv>, options: &QueryOptions) -> Sessions {
+        let (partitions, memory_bytes) = (options.threads.max(MIN_PARTITIONS), options.memory_bytes);
         let mut bare = SessionConfig::new().with_target_partitions(partitions);
-        spill::without_deadlock(bare.options_mut());
-        Sessions { env, partitions, bare, functions: OnceLock::new(), made: Mutex::default() }
+        spill::configure(bare.options_mut(), memory_bytes);
+        Sessions { env, partitions, memory_bytes, bare, functions: OnceLock::new(), made: Mutex::default() }
     }
 
     /// The session of one query.
@@ -73,7 +75,7 @@ impl Sessions {
     pub(crate) fn of_stage(&self, config: SessionConfig) -> SessionState {
         let mut state = self.base(&"".into(), Shortcuts::On);
         *state.config_mut() = config;
-        spill::without_deadlock(state.config_mut().options_mut());
+        spill::configure(state.config_mut().options_mut(), self.memory_bytes);
         state
     }
 
@@ -125,7 +127,7 @@ impl Sessions {
         options.optimizer.enable_window_limits = false;
         // No scan has use for it, and once it is filled it cannot be read on another node.
         options.optimizer.enable_join_dynamic_filter_pushdown = false;
-        spill::without_deadlock(options);
+        spill::configure(options, self.memory_bytes);
         if shortcuts == Shortcuts::Off {
             options.optimizer.enable_dynamic_filter_pushdown = false;
             options.optimizer.enable_sort_pushdown = false;

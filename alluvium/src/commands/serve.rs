@@ -32,7 +32,7 @@ pub(super) const PARENT: &str = "ALLUVIUM_DEV_PARENT";
 
 pub(super) fn run(args: &ServeArgs, argv: &[OsString]) -> anyhow::Result<()> {
     end_with_parent()?;
-    crate::huge_pages::give_up();
+    crate::allocator::give_up_huge_pages();
     let loaded = config::load(&super::command_line(), argv, &["serve"], args.config.as_deref())?;
     refuse_a_search_for_nobody(&loaded.settings)?;
     let give_way = || storage::urgency::Urgency::OneAtATime.take();

@@ -1,6 +1,7 @@
 //! What a user of the command line may rely on: names, exit codes, what goes to which stream, what survives a kill.
 
 mod fleets;
+mod memory;
 mod nodes;
 #[path = "../program/mod.rs"]
 mod program;

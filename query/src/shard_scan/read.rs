@@ -25,6 +25,7 @@ use super::Counted;
 use crate::engine::Shortcuts;
 use crate::error::Error;
 use crate::latest;
+use crate::memory::heap::Payer;
 use crate::scope::{BATCH_ROWS, Scope};
 use crate::sweep::Wanted;
 use crate::table::Which;
@@ -65,7 +66,7 @@ impl Read {
             let (which, by_time, shortcuts, stopped) = (self.which, self.by_time, self.scope.shortcuts, stopped.clone());
             let request = ScanRequest { stopped: stopped.clone(), ..self.request.clone() };
             let (sweep, short) = (self.sweep.clone(), self.short_rows());
-            tokio::task::spawn_blocking(move || {
+            on_blocking_thread(move || {
                 let opened = match sweep {
                     None => open(&view, which, by_time, shortcuts, &request),
                     Some((sweep, time, wanted)) => spans(view, request, sweep, time, wanted),
@@ -127,6 +128,12 @@ fn spans(view: Arc<View>, request: ScanRequest, sweep: Sweep, time: usize, wante
         }
     };
     Ok(Box::new(spans.into_iter().flat_map(move |span| scan(span).unwrap_or_else(|e| Box::new(std::iter::once(Err(e)))))))
+}
+
+/// Begins a visit, whose memory is the query's.
+fn on_blocking_thread(visit: impl FnOnce() -> Pulled + Send + 'static) -> JoinHandle<Pulled> {
+    let payer = Payer::current();
+    tokio::task::spawn_blocking(move || payer.pays(visit))
 }
 
 /// What one visit to a blocking thread brought.
@@ -215,7 +222,7 @@ impl Reading {
 
     fn pull(&mut self, rows: Rows, n: usize) {
         let (stopped, short) = (self.stopped.clone(), self.read.short_rows());
-        self.pull = Some(tokio::task::spawn_blocking(move || pull(rows, n, short, &stopped)));
+        self.pull = Some(on_blocking_thread(move || pull(rows, n, short, &stopped)));
     }
 }
 

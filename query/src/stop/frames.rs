@@ -26,7 +26,7 @@ pub(crate) fn stoppable_frames(plan: LogicalPlan, stop: &Arc<Stop>) -> Result<Lo
         if let Expr::WindowFunction(window) = &mut part
             && let WindowFunctionDefinition::AggregateUDF(function) = &mut window.fun
         {
-            *function = CheckedAggregate::of(function.clone(), stop);
+            *function = CheckedAggregate::of(function.clone(), stop, window.params.filter.is_some());
             return Ok(Transformed::yes(part));
         }
         Ok(Transformed::no(part))
@@ -38,16 +38,22 @@ pub(crate) fn stoppable_frames(plan: LogicalPlan, stop: &Arc<Stop>) -> Result<Lo
     Ok(plan.data)
 }
 
+/// Whether a window's aggregate is known to have no FILTER. DataFusion's step does not tell.
+pub(crate) fn has_no_filter(function: &AggregateUDF) -> bool {
+    function.inner().downcast_ref::<CheckedAggregate>().is_some_and(|checked| !checked.has_filter)
+}
+
 /// To whoever plans a window it is the function itself.
 #[derive(Debug)]
 struct CheckedAggregate {
     function: Arc<AggregateUDF>,
     stop: Arc<Stop>,
+    has_filter: bool,
 }
 
 impl CheckedAggregate {
-    fn of(function: Arc<AggregateUDF>, stop: &Arc<Stop>) -> Arc<AggregateUDF> {
-        Arc::new(AggregateUDF::new_from_impl(CheckedAggregate { function, stop: stop.clone() }))
+    fn of(function: Arc<AggregateUDF>, stop: &Arc<Stop>, has_filter: bool) -> Arc<AggregateUDF> {
+        Arc::new(AggregateUDF::new_from_impl(CheckedAggregate { function, stop: stop.clone(), has_filter }))
     }
 
     fn checked(&self, inner: Box<dyn Accumulator>) -> Box<dyn Accumulator> {
@@ -102,7 +108,7 @@ impl AggregateUDFImpl for CheckedAggregate {
 
     fn reverse_expr(&self) -> ReversedUDAF {
         match self.function.inner().reverse_expr() {
-            ReversedUDAF::Reversed(reversed) => ReversedUDAF::Reversed(CheckedAggregate::of(reversed, &self.stop)),
+            ReversedUDAF::Reversed(reversed) => ReversedUDAF::Reversed(CheckedAggregate::of(reversed, &self.stop, self.has_filter)),
             other => other,
         }
     }
@@ -118,7 +124,7 @@ impl AggregateUDFImpl for CheckedAggregate {
 
 impl PartialEq for CheckedAggregate {
     fn eq(&self, other: &CheckedAggregate) -> bool {
-        self.function == other.function
+        self.function == other.function && self.has_filter == other.has_filter
     }
 }
 

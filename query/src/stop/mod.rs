@@ -33,8 +33,9 @@ use datafusion::physical_plan::joins::{
 use datafusion_proto::protobuf::PhysicalExprNode;
 
 use crate::error::Error;
+use crate::memory::heap;
 
-pub(crate) use self::frames::stoppable_frames;
+pub(crate) use self::frames::{has_no_filter, stoppable_frames};
 
 /// How long a filter may keep a thread before the thread's other tasks go elsewhere.
 const THREAD_HELD: Duration = Duration::from_millis(10);
@@ -88,13 +89,13 @@ impl Stop {
         let _ = self.state.compare_exchange(RUNNING, UNWANTED, Ordering::Relaxed, Ordering::Relaxed); // A kill stays a kill.
     }
 
-    /// Whether it may go on.
+    /// Whether it may go on: it is wanted, has time left, and does not [hold too much](heap).
     pub(crate) fn check(&self) -> std::result::Result<(), Error> {
         match self.state.load(Ordering::Relaxed) {
             KILLED => Err(self.killed()),
             UNWANTED => Err(Error::ShuttingDown),
             _ if Instant::now() >= self.at => Err(self.overdue()),
-            _ => Ok(()),
+            _ => heap::check(),
         }
     }
 }

@@ -7,6 +7,7 @@
 //! where all columns are numbers, times and the texts of tables: those that repeat such a text share it.
 
 mod bytes;
+mod texts;
 mod windows;
 
 use std::any::Any;
@@ -24,9 +25,12 @@ use datafusion::execution::memory_pool::{MemoryPool, MemoryReservation};
 use datafusion::execution::{SendableRecordBatchStream, TaskContext};
 use datafusion::physical_expr::PhysicalExpr;
 use datafusion::physical_expr::expressions::Literal;
+use datafusion::physical_plan::aggregates::AggregateExec;
 use datafusion::physical_plan::coop::make_cooperative;
 use datafusion::physical_plan::joins::{CrossJoinExec, HashJoinExec, NestedLoopJoinExec, PiecewiseMergeJoinExec, SortMergeJoinExec};
 use datafusion::physical_plan::metrics::MetricsSet;
+use datafusion::physical_plan::sorts::sort::SortExec;
+use datafusion::physical_plan::sorts::sort_preserving_merge::SortPreservingMergeExec;
 use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
 use datafusion::physical_plan::unnest::UnnestExec;
 use datafusion::physical_plan::{
@@ -37,6 +41,7 @@ use futures::{StreamExt, stream};
 
 use self::bytes::{Bytes, copies, is_copied, shared_texts};
 use crate::error::Error;
+use crate::memory::heap::Payer;
 use crate::scope::Scope;
 
 /// Bytes that a batch between two steps may take.
@@ -48,7 +53,7 @@ const MAX_WHOLE_BYTES: usize = 512 << 20;
 /// Bytes of an answer's rows that are written at once.
 const WRITTEN_BYTES: usize = 16 << 20;
 
-/// The plan with steps that repeat no more than they may, in batches of so many rows.
+/// The plan with steps that repeat no more than they may, in batches of so many rows, and with [an account](crate::memory::heap) of all that it holds.
 pub(crate) fn bounded(plan: Arc<dyn ExecutionPlan>, batch_rows: usize, pool: &Arc<dyn MemoryPool>) -> Result<Arc<dyn ExecutionPlan>> {
     // What is beyond a network boundary runs elsewhere, and is bounded there.
     let until_boundary = |step: Arc<dyn ExecutionPlan>| {
@@ -71,9 +76,15 @@ pub(crate) fn bounded(plan: Arc<dyn ExecutionPlan>, batch_rows: usize, pool: &Ar
             let lists: Arc<[usize]> = unnest.list_column_indices().iter().map(|list| list.index_in_input_schema).collect();
             return with_inputs(step, &Check::Beside(lists));
         }
+        if step.is::<AggregateExec>() {
+            return with_inputs(step, &Check::Kept);
+        }
+        if step.is::<SortPreservingMergeExec>() || (step.is::<SortExec>() && step.fetch().is_none()) {
+            return with_inputs(step, &Check::Sorted);
+        }
         windows::bounded(step, pool)
     })?;
-    Ok(plan.data)
+    Ok(looked_at(plan.data, Check::Paid))
 }
 
 fn with_inputs(step: Arc<dyn ExecutionPlan>, check: &Check) -> Result<Transformed<Arc<dyn ExecutionPlan>>> {
@@ -154,13 +165,23 @@ enum Check {
     Holding(Arc<MemoryReservation>),
     /// They are asked for once; whether they have been.
     Once(Arc<AtomicBool>),
+    /// Something of each may be kept, untold: before more come, the query must be allowed to go on.
+    Kept,
+    /// Each batch is kept, and counted with all texts of its buffers.
+    Sorted,
+    /// They go into window functions without the texts that these do not need.
+    SetAside(Arc<[texts::Aside]>, usize),
+    /// They come from there, and get them back.
+    PutBack(Arc<[texts::Aside]>, usize),
+    /// They are a whole plan's.
+    Paid,
 }
 
 impl Check {
     /// The same for one partition of the step.
     fn of(&self, partition: usize) -> Check {
         let mut check = self.clone();
-        if let Check::Collected(_, at) | Check::Answered(_, at) = &mut check {
+        if let Check::Collected(_, at) | Check::Answered(_, at) | Check::SetAside(_, at) | Check::PutBack(_, at) = &mut check {
             *at = partition;
         }
         check
@@ -189,7 +210,10 @@ impl Check {
             }
             Check::Whole(whole) => whole.hold(batch)?,
             Check::Holding(held) => tracing::trace!(bytes = held.size(), "window functions have ended"),
-            Check::Once(_) => return Ok(vec![batch.clone()]),
+            Check::Once(_) | Check::Kept | Check::Paid => return Ok(vec![batch.clone()]),
+            Check::Sorted => return Ok(vec![texts::with_own_texts(batch)?]),
+            Check::SetAside(aside, partition) => return Ok(vec![aside[*partition].without_texts(batch)?]),
+            Check::PutBack(aside, partition) => return Ok(vec![aside[*partition].with_texts(batch)?]),
         }
         let starts = (0..batch.num_rows()).step_by(rows);
         Ok(starts.map(|start| batch.slice(start, rows.min(batch.num_rows() - start))).collect())
@@ -289,6 +313,14 @@ impl ExecutionPlan for LookedAt {
         if matches!(&self.check, Check::Once(asked) if asked.swap(true, Ordering::Relaxed)) {
             let message = "one side of a join without an equality must fit into it: join by =, or filter that side".to_owned();
             return Err(scope.fail(Error::OverMemory { message }));
+        }
+        match &self.check {
+            Check::Paid => {
+                let payer = Payer::current_or_new(context.memory_pool().as_ref()).map_err(|e| scope.fail(e))?;
+                return payer.pays_rows(|| self.inner.execute(partition, context));
+            }
+            Check::SetAside(aside, _) => aside[partition].begin(),
+            _ => {}
         }
         let batch_rows = context.session_config().batch_size();
         let mut check = self.check.of(partition);

@@ -22,10 +22,18 @@ use datafusion::physical_plan::{ExecutionPlan, ExecutionPlanProperties, InputOrd
 use parking_lot::Mutex;
 
 use super::bytes::{Bytes, bytes_held, is_copied};
+use super::texts::Aside;
 use super::{AIM_BYTES, Check, looked_at, with_inputs};
 
 /// The step, bounded if it is one of window functions that needs it.
 pub(super) fn bounded(step: Arc<dyn ExecutionPlan>, pool: &Arc<dyn MemoryPool>) -> Result<Transformed<Arc<dyn ExecutionPlan>>> {
+    let Some(window) = step.downcast_ref::<BoundedWindowAggExec>() else { return with_large_values(step, pool) };
+    let Some(aside) = Aside::of(window) else { return with_large_values(step, pool) };
+    let step = with_inputs(step, &Check::SetAside(aside.clone(), 0))?.data;
+    Ok(Transformed::yes(looked_at(with_large_values(step, pool)?.data, Check::PutBack(aside, 0))))
+}
+
+fn with_large_values(step: Arc<dyn ExecutionPlan>, pool: &Arc<dyn MemoryPool>) -> Result<Transformed<Arc<dyn ExecutionPlan>>> {
     let whole = step.downcast_ref::<WindowAggExec>();
     let (functions, is_sorted) = match (whole, step.downcast_ref::<BoundedWindowAggExec>()) {
         (Some(window), _) => (window.window_expr(), true),
@@ -51,7 +59,7 @@ pub(super) fn bounded(step: Arc<dyn ExecutionPlan>, pool: &Arc<dyn MemoryPool>) 
             let whole = Whole { held: held.clone(), keys: window.partition_keys(), large, key: Vec::new(), rows: 0 };
             (Check::Whole(whole), Check::Holding(held))
         }
-        None if large.is_empty() => return Ok(Transformed::no(step)),
+        None if large.is_empty() => return with_inputs(step, &Check::Kept),
         None if large.iter().any(|function| function.collects) => {
             let partitions = step.output_partitioning().partition_count();
             let running: Arc<[Running]> = (0..partitions).map(|_| Running::new(large.clone(), is_sorted, pool)).collect();
@@ -64,12 +72,16 @@ pub(super) fn bounded(step: Arc<dyn ExecutionPlan>, pool: &Arc<dyn MemoryPool>) 
 
 /// The aggregate of a window function that gives all values that it has seen.
 fn collecting(function: &Arc<dyn WindowExpr>) -> Option<&AggregateFunctionExpr> {
+    aggregate(function).filter(|aggregate| matches!(aggregate.fun().name(), "array_agg" | "string_agg"))
+}
+
+/// The aggregate of a window function that is one.
+pub(super) fn aggregate(function: &Arc<dyn WindowExpr>) -> Option<&AggregateFunctionExpr> {
     let function = function.as_any();
-    let aggregate = match function.downcast_ref::<PlainAggregateWindowExpr>() {
-        Some(plain) => plain.get_aggregate_expr(),
-        None => function.downcast_ref::<SlidingAggregateWindowExpr>()?.get_aggregate_expr(),
-    };
-    matches!(aggregate.fun().name(), "array_agg" | "string_agg").then_some(aggregate)
+    match function.downcast_ref::<PlainAggregateWindowExpr>() {
+        Some(plain) => Some(plain.get_aggregate_expr()),
+        None => function.downcast_ref::<SlidingAggregateWindowExpr>().map(SlidingAggregateWindowExpr::get_aggregate_expr),
+    }
 }
 
 /// A function whose values may be large.

@@ -264,6 +264,45 @@ async fn a_sort_with_a_large_limit_goes_to_disk_like_any_other() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn sorts_of_a_few_rows_have_room_on_many_cores() {
+    let node = Node::with(|o| (o.threads, o.memory_bytes) = (32, 256 << 20)).await;
+    node.write(&(0..1_000).map(|i| format!("phone,device_id=p{} v={i}i {i}\n", i % 200)).collect::<String>()).await;
+    let numbered = "SELECT v, row_number() OVER (PARTITION BY device_id ORDER BY v) AS n FROM phone";
+    assert_eq!(node.ask(&format!("SELECT sum(n) AS n FROM ({numbered})")).await, "n\n3000\n");
+    node.cluster.shutdown().await;
+}
+
+/// Each batch of the first sort refers to all texts that it has sorted.
+#[tokio::test(flavor = "multi_thread")]
+async fn texts_that_were_sorted_are_sorted_again_within_the_bound() {
+    let node = Node::with(|o| (o.threads, o.memory_bytes) = (2, 48 << 20)).await;
+    let texts = "SELECT value, arrow_cast(lpad(CAST(value AS TEXT), 100), 'Utf8View') AS s FROM generate_series(1, 400000)";
+    let once = format!("SELECT s, row_number() OVER (ORDER BY value DESC) AS n FROM ({texts})");
+    let twice = format!("SELECT s, n, row_number() OVER (ORDER BY n DESC) AS m FROM ({once})");
+    assert_eq!(node.ask(&format!("SELECT count(*) AS n FROM ({twice}) WHERE CAST(trim(s) AS BIGINT) = m")).await, "n\n400000\n");
+    node.cluster.shutdown().await;
+}
+
+/// The step answers a row when it has seen the one 10,000 later: batches go in and come out in other pieces.
+#[tokio::test(flavor = "multi_thread")]
+async fn texts_that_wait_beside_a_window_come_back_to_their_rows() {
+    let node = Node::start().await;
+    let text = |of: &str| format!("arrow_cast(lpad(CAST(nullif({of}, 7) AS TEXT), 30), 'Utf8View')");
+    let rows = format!("SELECT value, {} AS s, {} AS t FROM generate_series(1, 30000)", text("value"), text("value % 10"));
+    for (function, right) in [
+        ("lead(value, 10000, 0) OVER (ORDER BY value)", "x = value + 10000 OR (x = 0 AND value > 20000)"),
+        ("row_number() OVER (PARTITION BY t ORDER BY value)", "x = (value + 9) / 10"),
+        ("count(*) FILTER (WHERE t IS NULL) OVER (ORDER BY value)", "x = (value + 3) / 10"),
+        ("count(t) OVER (ORDER BY value)", "x = value - (value + 3) / 10"),
+    ] {
+        let same = format!("(s IS NOT DISTINCT FROM {}) AND (t IS NOT DISTINCT FROM {})", text("value"), text("value % 10"));
+        let sql = format!("SELECT count(*) AS n FROM (SELECT *, {function} AS x FROM ({rows})) WHERE ({right}) AND ({same} OR x < 0)");
+        assert_eq!(node.ask(&sql).await, "n\n30000\n", "{function}");
+    }
+    node.cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn what_storage_holds_for_a_scan_counts_and_is_given_back() {
     let node = Node::with(|o| o.memory_bytes = 2 << 20).await;
     let lines: Vec<String> = (0..150_000).map(|i| format!("phone,device_id=p{} v={i} {i}", i % 50)).collect();

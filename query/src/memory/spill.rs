@@ -12,6 +12,9 @@ use crate::engine::QueryOptions;
 /// Files that are merged at once. Without a bound each partition's merge takes all the memory that there is, and leaves none for the last one.
 const MERGED_AT_ONCE: usize = 8;
 
+/// Sorts that would have put all memory aside.
+const SORTS_AT_ONCE: usize = 1_024;
+
 /// The disk as DataFusion may use it.
 pub(crate) fn disk(options: &QueryOptions) -> Result<DiskManagerBuilder> {
     let folder = DiskManagerBuilder::default()
@@ -21,9 +24,13 @@ pub(crate) fn disk(options: &QueryOptions) -> Result<DiskManagerBuilder> {
     Ok(DiskManagerBuilder::default().with_mode(DiskManagerMode::Custom(Arc::new(files))).with_max_spill_merge_fan_in(MERGED_AT_ONCE))
 }
 
-/// Has a repartition spill each batch into a file of its own. Where two inputs keep a file open each, it waits at the end of the one for a batch
-/// that is in the other, for ever (apache/datafusion#24883).
-pub(crate) fn without_deadlock(options: &mut ConfigOptions) {
+/// How the steps of a plan spill, on a node whose queries have so much memory.
+pub(crate) fn configure(options: &mut ConfigOptions, memory_bytes: usize) {
+    // Each partition of each sort puts this aside before its first row: with 10 MB and 32 cores, four sorts of a few rows had no room in a gigabyte.
+    let aside = &mut options.execution.sort_spill_reservation_bytes;
+    *aside = (*aside).min(memory_bytes / SORTS_AT_ONCE / options.execution.target_partitions.max(1));
+    // A repartition spills each batch into a file of its own. Where two inputs keep a file open each, it waits at the end of the one for a batch that
+    // is in the other, for ever (apache/datafusion#24883).
     options.execution.max_spill_file_size_bytes = ConfigNonZeroUsize::try_new(1).expect("1 is not 0");
 }
 

@@ -1,0 +1,44 @@
+//! What a query may hold, where only the program's allocator can tell.
+
+use super::*;
+
+/// So many rows, each with a text of 2 kB of its own.
+fn long_texts(rows: usize) -> String {
+    format!("(SELECT value, arrow_cast(repeat(lpad(CAST(value AS TEXT), 10), 200), 'Utf8View') AS s FROM generate_series(1, {rows}))")
+}
+
+fn start(dir: &tempfile::TempDir) -> RunningNode {
+    RunningNode::start(dir.path(), &["--query-memory-bytes", "64MiB"])
+}
+
+/// Bytes that the node has held at most.
+fn most_held(node: &RunningNode) -> u64 {
+    let status = std::fs::read_to_string(format!("/proc/{}/status", node.pid())).unwrap();
+    status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap().trim().trim_end_matches(" kB").parse::<u64>().unwrap() << 10
+}
+
+/// Each would hold 4 GB, of which the pool is told nothing.
+#[test]
+fn a_query_that_holds_much_untold_fails_and_the_node_goes_on() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(&dir);
+    for function in ["lead(value, 10000000) OVER ()", "count(DISTINCT s) OVER (ROWS UNBOUNDED PRECEDING)"] {
+        let sql = format!("SELECT max(x), sum(octet_length(s)) FROM (SELECT s, {function} AS x FROM {})", long_texts(2_000_000));
+        let ran = node.ask(&["sql", &sql]);
+        assert!(ran.code == 1 && ran.err.contains("what cannot spill ends at 576 MiB"), "{function}: {ran:#?}");
+        assert!(most_held(&node) < 2 << 30, "{function}: {} bytes", most_held(&node));
+    }
+    assert_eq!(node.ask(&["sql", "SELECT 1 AS one"]).done(), "one\n1\n");
+}
+
+/// Rows that have gone on are not held, whoever has freed them.
+#[test]
+fn more_may_pass_through_a_window_than_a_query_may_hold() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(&dir);
+    let sql = format!(
+        "SELECT max(x) AS n, sum(octet_length(s)) AS bytes FROM (SELECT s, row_number() OVER () AS x FROM {})",
+        long_texts(500_000)
+    );
+    assert_eq!(node.ask(&["sql", &sql]).done(), "n,bytes\n500000,1000000000\n");
+}

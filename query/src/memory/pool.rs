@@ -1,0 +1,153 @@
+//! Who gets how much of the memory of all queries.
+//!
+//! Steps that can spill share evenly what the others leave, as in DataFusion's `FairSpillPool`. There they share all of it, so the scan below a
+//! full sort is refused its next batch; and among many of them a share is less than one batch, which nobody can spill. Here a quarter stays free for
+//! steps that cannot spill, and whoever holds little gets it while there is any. Nobody is made to give back: it spills when it next asks.
+
+use std::fmt;
+
+use datafusion::common::{Result, human_readable_size, resources_datafusion_err};
+use datafusion::execution::memory_pool::{MemoryConsumer, MemoryLimit, MemoryPool, MemoryReservation};
+use parking_lot::Mutex;
+
+/// One of so many parts of the pool is not shared among steps that can spill.
+const FREE_PART: usize = 4;
+/// One of so many parts is little.
+const LITTLE_PART: usize = 16;
+
+/// What DataFusion calls the merge of a sort's files. It takes as many at once as it gets room for, so it leaves the free part once it has as much.
+const MERGE: &str = "ExternalSorterMerge";
+
+/// The pool of a node.
+#[derive(Debug)]
+pub(crate) struct Pool {
+    bytes: usize,
+    taken: Mutex<Taken>,
+}
+
+#[derive(Debug, Default)]
+struct Taken {
+    /// Steps that can spill.
+    spillers: usize,
+    /// Their bytes.
+    spillable: usize,
+    /// Those of all others.
+    unspillable: usize,
+}
+
+impl Taken {
+    fn like(&mut self, reservation: &MemoryReservation) -> &mut usize {
+        if reservation.consumer().can_spill() { &mut self.spillable } else { &mut self.unspillable }
+    }
+}
+
+impl Pool {
+    pub(crate) fn new(bytes: usize) -> Pool {
+        Pool { bytes, taken: Mutex::default() }
+    }
+
+    /// By how much it may grow.
+    fn room(&self, taken: &Taken, reservation: &MemoryReservation) -> usize {
+        let free = self.bytes.saturating_sub(taken.spillable + taken.unspillable);
+        if reservation.consumer().name().starts_with(MERGE) {
+            let part = self.bytes / FREE_PART;
+            return free.saturating_sub(part).max(part.saturating_sub(reservation.size()).min(free));
+        }
+        if !reservation.consumer().can_spill() {
+            return free;
+        }
+        let shared = self.bytes.saturating_sub(taken.unspillable);
+        let share = (shared - shared / FREE_PART) / taken.spillers.max(1);
+        let beyond = match reservation.size() {
+            0 => free,
+            held => (self.bytes / LITTLE_PART).saturating_sub(held).min(free.saturating_sub(shared / FREE_PART)),
+        };
+        share.saturating_sub(reservation.size()).max(beyond)
+    }
+}
+
+impl MemoryPool for Pool {
+    fn name(&self) -> &str {
+        "query_memory_bytes"
+    }
+
+    fn register(&self, consumer: &MemoryConsumer) {
+        self.taken.lock().spillers += usize::from(consumer.can_spill());
+    }
+
+    fn unregister(&self, consumer: &MemoryConsumer) {
+        self.taken.lock().spillers -= usize::from(consumer.can_spill());
+    }
+
+    fn grow(&self, reservation: &MemoryReservation, bytes: usize) {
+        *self.taken.lock().like(reservation) += bytes;
+    }
+
+    fn shrink(&self, reservation: &MemoryReservation, bytes: usize) {
+        *self.taken.lock().like(reservation) -= bytes;
+    }
+
+    fn try_grow(&self, reservation: &MemoryReservation, bytes: usize) -> Result<()> {
+        let mut taken = self.taken.lock();
+        let room = self.room(&taken, reservation);
+        if bytes <= room {
+            *taken.like(reservation) += bytes;
+            return Ok(());
+        }
+        let [held, wanted, room] = [reservation.size(), bytes, room].map(human_readable_size);
+        let step = reservation.consumer().name();
+        Err(resources_datafusion_err!(
+            "{step} holds {held} and wants {wanted} more, but gets {room} of {self}: ask for less, or raise that"
+        ))
+    }
+
+    fn reserved(&self) -> usize {
+        let taken = self.taken.lock();
+        taken.spillable + taken.unspillable
+    }
+
+    fn memory_limit(&self) -> MemoryLimit {
+        MemoryLimit::Finite(self.bytes)
+    }
+}
+
+impl fmt::Display for Pool {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} ({})", self.name(), human_readable_size(self.bytes))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+
+    fn steps<const N: usize>(pool: &Arc<dyn MemoryPool>, can_spill: bool) -> [MemoryReservation; N] {
+        [(); N].map(|()| MemoryConsumer::new("step").with_can_spill(can_spill).register(pool))
+    }
+
+    #[test]
+    fn sorts_that_are_full_leave_room_for_their_scan() {
+        let pool: Arc<dyn MemoryPool> = Arc::new(Pool::new(1_600));
+        let (sorts, [scan]) = (steps::<2>(&pool, true), steps(&pool, false));
+        for sort in &sorts {
+            while sort.try_grow(10).is_ok() {}
+            assert_eq!(sort.size(), 600);
+        }
+        assert!(scan.try_grow(400).is_ok());
+        assert!(scan.try_grow(1).is_err());
+        drop(sorts);
+        assert_eq!(pool.reserved(), 400);
+    }
+
+    #[test]
+    fn one_of_many_gets_a_batch_that_is_more_than_its_share() {
+        let pool: Arc<dyn MemoryPool> = Arc::new(Pool::new(1_600));
+        let sorts = steps::<100>(&pool, true);
+        while sorts[0].try_grow(20).is_ok() {}
+        assert_eq!(sorts[0].size(), 100);
+        assert!(sorts[1].try_grow(1_400).is_ok());
+        assert!(sorts[2].try_grow(101).is_err());
+    }
+}
