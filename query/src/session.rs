@@ -22,6 +22,7 @@ use model::Timestamp;
 use parking_lot::Mutex;
 
 use crate::catalog::{CATALOG, Catalogs};
+use crate::corrections::false_keys::FalseKeys;
 use crate::corrections::kept_texts::as_plain_texts;
 use crate::corrections::may_fail::in_turn;
 use crate::engine::{Inner, QueryOptions, Shortcuts};
@@ -138,6 +139,7 @@ impl Sessions {
             .with_config(config)
             .with_runtime_env(self.env.clone())
             .with_expr_planners(vec![Arc::new(BoundOperators)])
+            .with_relation_planners(vec![Arc::new(FalseKeys)])
             .with_default_features()
             .with_query_planner(Arc::new(Planner))
             .with_analyzer_rules(corrections::analyzer_rules())

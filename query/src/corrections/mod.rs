@@ -7,6 +7,7 @@
 //! | `not_in`, `lists`, `forget` | what it would conclude wrongly where there is NULL: `NOT IN`, `ANY`, lists with columns, two lists for one value; outer joins, ROLLUP |
 //! | `zones`, `short_times`, `far_times`, `years`, `spans` | times: with a zone, in short, far away; how long a span is |
 //! | `opaque` | rows that it would take to be in an order that they are not in |
+//! | `false_keys` | columns that it would take for a key of rows that `unnest` or a join has repeated |
 //! | `short_texts` | the length of a text that something is cast to, which it reads over |
 //! | `skipped`, `zeros`, `patterns`, `sides` | rows that `OFFSET`, `IN`, `~` and `5 = x` would miss |
 //! | `whole_numbers`, `whole_sums` | `+`, `-`, `*` and `sum` of integers, which never wrap |
@@ -19,6 +20,7 @@
 //!
 //! What an option of DataFusion's can correct is in `session`.
 
+pub(crate) mod false_keys;
 pub(crate) mod forget;
 pub(crate) mod ignored;
 pub(crate) mod kept_texts;
@@ -79,6 +81,7 @@ pub(crate) fn register(session: &mut SessionState) {
 /// DataFusion's rules that agree on types, and ours before and after them.
 pub(crate) fn analyzer_rules() -> Vec<Arc<dyn AnalyzerRule + Send + Sync>> {
     let mut rules: Vec<Arc<dyn AnalyzerRule + Send + Sync>> = vec![
+        Arc::new(false_keys::FalseKeys),
         Arc::new(zones::Zones),
         Arc::new(decimals::DecimalsAsFloats),
         Arc::new(ordered_once::OrderedOnce),
@@ -101,7 +104,7 @@ pub(crate) fn analyzer_rules() -> Vec<Arc<dyn AnalyzerRule + Send + Sync>> {
 /// DataFusion's rules that make a plan better, and ours.
 pub(crate) fn optimizer_rules() -> Vec<Arc<dyn OptimizerRule + Send + Sync>> {
     let mut rules = plans::optimizer_rules();
-    rules.push(Arc::new(opaque::HideManyToOne::new()));
+    rules.push(Arc::new(opaque::HideManyToOne));
     rules.push(Arc::new(zeros::BothZeros));
     rules.push(Arc::new(computed_keys::ComputedKeys));
     rules

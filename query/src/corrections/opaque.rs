@@ -13,7 +13,7 @@ use datafusion::common::tree_node::{Transformed, TreeNode, TreeNodeRecursion};
 use datafusion::common::{DFSchema, Result};
 use datafusion::execution::FunctionRegistry;
 use datafusion::execution::session_state::SessionState;
-use datafusion::logical_expr::expr::{Cast, ScalarFunction};
+use datafusion::logical_expr::expr::Cast;
 use datafusion::logical_expr::{
     BinaryExpr, ColumnarValue, Expr, ExprSchemable, LogicalPlan, Operator, ReturnFieldArgs, ScalarFunctionArgs, ScalarUDF, ScalarUDFImpl,
     Signature, Volatility,
@@ -29,6 +29,11 @@ const NAME: &str = "alluvium.opaque";
 /// Gives a session the function; the rule comes with [`HideManyToOne`].
 pub(crate) fn register(session: &mut SessionState) {
     session.register_udf(Arc::new(ScalarUDF::new_from_impl(Opaque::new()))).expect("a session takes functions");
+}
+
+/// The same value, of which DataFusion knows nothing.
+pub(super) fn hidden(value: Expr) -> Expr {
+    ScalarUDF::new_from_impl(Opaque::new()).call(vec![value])
 }
 
 /// Gives what it gets.
@@ -67,15 +72,9 @@ impl ScalarUDFImpl for Opaque {
 
 /// Wraps what gives one value for several: all of it in filters, the time of day everywhere.
 #[derive(Debug)]
-pub(crate) struct HideManyToOne {
-    opaque: Arc<ScalarUDF>,
-}
+pub(crate) struct HideManyToOne;
 
 impl HideManyToOne {
-    pub(crate) fn new() -> HideManyToOne {
-        HideManyToOne { opaque: Arc::new(ScalarUDF::new_from_impl(Opaque::new())) }
-    }
-
     fn hide(&self, expression: Expr, misleads: impl Fn(&Expr) -> Result<bool>) -> Result<Transformed<Expr>> {
         expression.transform_down(|step| {
             if matches!(&step, Expr::ScalarFunction(f) if f.name() == NAME) {
@@ -84,8 +83,7 @@ impl HideManyToOne {
             if !misleads(&step)? || step.column_refs().is_empty() {
                 return Ok(Transformed::no(step));
             }
-            let hidden = Expr::ScalarFunction(ScalarFunction::new_udf(self.opaque.clone(), vec![step]));
-            Ok(Transformed::new(hidden, true, TreeNodeRecursion::Jump))
+            Ok(Transformed::new(hidden(step), true, TreeNodeRecursion::Jump))
         })
     }
 }

@@ -1,0 +1,84 @@
+//! Columns that are taken for a key of rows in which they come several times.
+//!
+//! The columns of a GROUP BY or DISTINCT are a key. DataFusion goes on to think so above `unnest` (datafusion-expr 55.2, `Unnest::try_new`), and where such rows
+//! were joined with others and are grouped again by more (datafusion-common 55.2, `aggregate_functional_dependencies`). It then leaves out a DISTINCT, a join, or the other
+//! columns of an ORDER BY or GROUP BY. Here they go into these steps through a function that it does not look into. It draws such conclusions already while it reads a
+//! statement, so this is done to each table of a FROM, and to the whole.
+
+use std::cell::Cell;
+use std::sync::Arc;
+
+use datafusion::common::config::ConfigOptions;
+use datafusion::common::tree_node::Transformed;
+use datafusion::common::{Column, Dependency, Result};
+use datafusion::logical_expr::planner::{PlannedRelation, RelationPlanner, RelationPlannerContext, RelationPlanning};
+use datafusion::logical_expr::{Aggregate, Distinct, DistinctOn, Expr, LogicalPlan, Projection};
+use datafusion::optimizer::AnalyzerRule;
+use datafusion::sql::sqlparser::ast::TableFactor;
+
+use super::opaque::hidden;
+
+/// The rule, and the planner of tables.
+#[derive(Debug)]
+pub(crate) struct FalseKeys;
+
+impl AnalyzerRule for FalseKeys {
+    fn name(&self) -> &str {
+        "false_keys"
+    }
+
+    fn analyze(&self, plan: LogicalPlan, _config: &ConfigOptions) -> Result<LogicalPlan> {
+        without_keys(plan)
+    }
+}
+
+thread_local! {
+    /// DataFusion was asked to plan a table by itself, and asks here first.
+    static ASKS_BACK: Cell<bool> = const { Cell::new(false) };
+}
+
+impl RelationPlanner for FalseKeys {
+    fn plan_relation(&self, table: TableFactor, context: &mut dyn RelationPlannerContext) -> Result<RelationPlanning> {
+        if ASKS_BACK.take() || !matches!(table, TableFactor::Derived { .. } | TableFactor::Table { .. }) {
+            return Ok(RelationPlanning::Original(Box::new(table)));
+        }
+        ASKS_BACK.set(true);
+        let plan = context.plan(table);
+        ASKS_BACK.set(false);
+        Ok(RelationPlanning::Planned(Box::new(PlannedRelation::new(without_keys(plan?)?, None))))
+    }
+}
+
+fn without_keys(plan: LogicalPlan) -> Result<LogicalPlan> {
+    let mut is_changed = false;
+    let plan = plan.transform_up_with_subqueries(|mut step| {
+        let misleading = match &mut step {
+            LogicalPlan::Unnest(unnest) => Some(&mut unnest.input).filter(|rows| !rows.schema().functional_dependencies().is_empty()),
+            LogicalPlan::Aggregate(Aggregate { input, .. })
+            | LogicalPlan::Distinct(Distinct::All(input) | Distinct::On(DistinctOn { input, .. })) => {
+                Some(input).filter(|rows| rows.schema().functional_dependencies().iter().any(|key| key.mode == Dependency::Multi))
+            }
+            _ => None,
+        };
+        if let Some(rows) = misleading {
+            *rows = Arc::new(with_hidden_keys(rows.clone())?);
+            is_changed = true;
+        }
+        // Each step has its own copy of what is known of its rows.
+        let may_be_wrong = is_changed && !step.inputs().is_empty() && !step.schema().functional_dependencies().is_empty();
+        if may_be_wrong { step.recompute_schema().map(Transformed::yes) } else { Ok(Transformed::no(step)) }
+    })?;
+    Ok(plan.data)
+}
+
+fn with_hidden_keys(rows: Arc<LogicalPlan>) -> Result<LogicalPlan> {
+    let keys = rows.schema().functional_dependencies();
+    let columns = rows.schema().iter().enumerate().map(|(place, (table, field))| {
+        let column = Expr::Column(Column::new(table.cloned(), field.name()));
+        match keys.iter().any(|key| key.source_indices.contains(&place)) {
+            true => hidden(column).alias_qualified(table.cloned(), field.name()),
+            false => column,
+        }
+    });
+    Ok(LogicalPlan::Projection(Projection::try_new(columns.collect(), rows.clone())?))
+}
