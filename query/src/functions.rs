@@ -23,6 +23,7 @@ use datafusion::logical_expr::{
 };
 
 use crate::error::Error;
+use crate::memory::heap;
 use crate::operators::{self, JOINED};
 use crate::{casts, corrections, matching, percentiles, time_bucket};
 
@@ -348,6 +349,8 @@ impl ScalarUDFImpl for Bounded {
             // As what it is also where another node hears of it.
             return Err(DataFusionError::ResourcesExhausted(message));
         }
+        // Many calls add up, on one batch or while constants are computed.
+        heap::check().map_err(DataFusionError::ResourcesExhausted)?;
         if self.growth == Growth::Characters {
             args.args[1] = nothing_at_least(&args.args[1]);
         }

@@ -11,6 +11,7 @@ use datafusion::catalog::Session;
 use datafusion::common::Result;
 use datafusion::execution::config::SessionConfig;
 use datafusion::execution::context::QueryPlanner;
+use datafusion::execution::memory_pool::MemoryPool;
 use datafusion::execution::runtime_env::RuntimeEnv;
 use datafusion::execution::session_state::SessionState;
 use datafusion::execution::{SessionStateBuilder, TaskContext};
@@ -61,6 +62,11 @@ impl Sessions {
         let mut bare = SessionConfig::new().with_target_partitions(partitions);
         spill::configure(bare.options_mut(), memory_bytes);
         Sessions { env, partitions, memory_bytes, bare, functions: OnceLock::new(), made: Mutex::default() }
+    }
+
+    /// The memory of all queries.
+    pub(crate) fn pool(&self) -> &dyn MemoryPool {
+        self.env.memory_pool.as_ref()
     }
 
     /// The session of one query.

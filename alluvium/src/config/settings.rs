@@ -227,7 +227,7 @@ pub struct Settings {
     #[arg(long, env = "ALLUVIUM_LAST_ROWS_BYTES", value_name = "BYTES", default_value = "64MiB", help_heading = "Storage")]
     pub last_rows_bytes: ByteCount,
 
-    /// Memory of all queries together; beyond it they spill to disk, then 507. What cannot spill may take as much again
+    /// Memory of all queries together; beyond it they spill to disk, then 507. What cannot spill may take as much again, or 512MiB
     #[arg(long, env = "ALLUVIUM_QUERY_MEMORY_BYTES", value_name = "BYTES", default_value = "1GiB", help_heading = "Asking")]
     pub query_memory_bytes: ByteCount,
 

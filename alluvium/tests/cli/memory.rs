@@ -25,10 +25,22 @@ fn a_query_that_holds_much_untold_fails_and_the_node_goes_on() {
     for function in ["lead(value, 10000000) OVER ()", "count(DISTINCT s) OVER (ROWS UNBOUNDED PRECEDING)"] {
         let sql = format!("SELECT max(x), sum(octet_length(s)) FROM (SELECT s, {function} AS x FROM {})", long_texts(2_000_000));
         let ran = node.ask(&["sql", &sql]);
-        assert!(ran.code == 1 && ran.err.contains("what cannot spill ends at 576 MiB"), "{function}: {ran:#?}");
+        assert!(ran.code == 1 && ran.err.contains("of 576 MiB at most"), "{function}: {ran:#?}");
         assert!(most_held(&node) < 2 << 30, "{function}: {} bytes", most_held(&node));
     }
     assert_eq!(node.ask(&["sql", "SELECT 1 AS one"]).done(), "one\n1\n");
+}
+
+/// Each call is within its own limit.
+#[test]
+fn calls_that_add_up_on_one_batch_fail() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(&dir);
+    let calls =
+        |text: &str, times: usize, n: usize| (0..n).map(|i| format!("repeat({text}, {})", times - i)).collect::<Vec<_>>().join(", ");
+    let ran = node.ask(&["sql", &format!("SELECT {} FROM generate_series(1, 8192)", calls("lpad(CAST(value AS TEXT), 20)", 400, 60))]);
+    assert!(ran.code == 1 && ran.err.contains("of 576 MiB at most"), "{ran:#?}");
+    assert!(most_held(&node) < 2 << 30, "{} bytes", most_held(&node));
 }
 
 /// Rows that have gone on are not held, whoever has freed them.

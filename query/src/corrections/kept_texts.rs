@@ -4,6 +4,7 @@
 //! `ScalarValue::to_array_of_size`). Putting the groups together takes the square of their number, in one call that cannot be stopped. Here they get
 //! plain texts, and what they give is cast back.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use datafusion::arrow::datatypes::{DataType, FieldRef};
@@ -12,6 +13,7 @@ use datafusion::common::{Column, DFSchema, Result};
 use datafusion::logical_expr::expr::AggregateFunction;
 use datafusion::logical_expr::{Aggregate, Expr, ExprSchemable, LogicalPlan, Projection, cast};
 
+use super::ordered_once::without_repeats;
 use crate::expressions::changed;
 
 /// The plan, once it is optimised, with such aggregates.
@@ -49,31 +51,33 @@ fn without_views(mut call: AggregateFunction, given: &DFSchema) -> Result<Transf
         "min" | "max" | "first_value" | "last_value" => kinds.iter().any(DataType::is_nested),
         _ => false,
     };
-    let mut is_changed = false;
-    for (value, kind) in values.into_iter().zip(kinds).filter(|(_, kind)| keeps_one_by_one && plain(kind) != *kind) {
+    let plain_kinds = kinds.iter().map(plain).collect::<Option<Vec<_>>>();
+    let Some(plain_kinds) = plain_kinds.filter(|plain| keeps_one_by_one && *plain != kinds) else { return Ok(Transformed::no(call)) };
+    for (value, kind) in values.into_iter().zip(plain_kinds) {
         *value = match &*value {
             // `string_agg` knows its separator only as that.
-            Expr::Literal(constant, notes) => Expr::Literal(constant.cast_to(&plain(&kind))?, notes.clone()),
-            other => cast(other.clone(), plain(&kind)),
+            Expr::Literal(constant, notes) => Expr::Literal(constant.cast_to(&kind)?, notes.clone()),
+            other => other.clone().cast_to(&kind, given)?,
         };
-        is_changed = true;
     }
-    Ok(Transformed::new_transformed(call, is_changed))
+    without_repeats(&mut call.params.order_by, given);
+    Ok(Transformed::yes(call))
 }
 
-/// The type without views.
-fn plain(kind: &DataType) -> DataType {
-    let within = |field: &FieldRef| Arc::new(field.as_ref().clone().with_data_type(plain(field.data_type())));
-    match kind {
+/// The type without views; `None` where a cast, which goes by names, would take one field for another.
+fn plain(kind: &DataType) -> Option<DataType> {
+    let within = |field: &FieldRef| Some(Arc::new(field.as_ref().clone().with_data_type(plain(field.data_type())?)));
+    Some(match kind {
         DataType::Utf8View => DataType::LargeUtf8,
         DataType::BinaryView => DataType::LargeBinary,
-        DataType::List(field) => DataType::List(within(field)),
-        DataType::LargeList(field) => DataType::LargeList(within(field)),
-        DataType::FixedSizeList(field, length) => DataType::FixedSizeList(within(field), *length),
-        DataType::Map(entries, is_sorted) => DataType::Map(within(entries), *is_sorted),
-        DataType::Struct(fields) => DataType::Struct(fields.iter().map(within).collect()),
+        DataType::List(field) => DataType::List(within(field)?),
+        DataType::LargeList(field) => DataType::LargeList(within(field)?),
+        DataType::FixedSizeList(field, length) => DataType::FixedSizeList(within(field)?, *length),
+        DataType::Map(entries, is_sorted) => DataType::Map(within(entries)?, *is_sorted),
+        DataType::Struct(fields) if fields.iter().map(|field| field.name()).collect::<HashSet<_>>().len() < fields.len() => return None,
+        DataType::Struct(fields) => DataType::Struct(fields.iter().map(within).collect::<Option<_>>()?),
         other => other.clone(),
-    }
+    })
 }
 
 /// The groups, with the types that the steps above were planned for.

@@ -47,7 +47,7 @@ impl AnalyzerRule for OrderedOnce {
 }
 
 /// Whether anything was left out.
-fn without_repeats(order: &mut Vec<SortExpr>, schema: &DFSchema) -> bool {
+pub(super) fn without_repeats(order: &mut Vec<SortExpr>, schema: &DFSchema) -> bool {
     let before = order.len();
     let mut seen: Vec<Expr> = Vec::with_capacity(before);
     order.retain(|by| {

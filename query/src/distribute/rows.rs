@@ -11,10 +11,9 @@ use arrow::buffer::Buffer;
 use arrow::ipc::CompressionType;
 use arrow::ipc::reader::StreamDecoder;
 use arrow::ipc::writer::{IpcWriteOptions, StreamWriter};
-use arrow_select::dictionary::garbage_collect_any_dictionary;
 use bytes::Bytes;
 use cluster::peer::PeerBody;
-use datafusion::arrow::array::{ArrayRef, AsArray, RecordBatch, RecordBatchOptions};
+use datafusion::arrow::array::RecordBatch;
 use datafusion::arrow::datatypes::SchemaRef;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 use http::{HeaderMap, HeaderName, HeaderValue};
@@ -29,6 +28,7 @@ use crate::Result;
 use crate::answer::Task;
 use crate::error::Error;
 use crate::told::Told;
+use crate::wide_rows::trimmed;
 
 /// Frames that wait for a slow peer. All of a small answer (rows, their end, the trailers) goes out at once.
 const WAITING_FRAMES: usize = 3;
@@ -98,20 +98,6 @@ pub(crate) async fn answer(
     };
     let frames = [Frame::data(Bytes::from(whole)), Frame::trailers(trailers)];
     Ok(StreamBody::new(stream::iter(frames.map(Ok::<_, io::Error>))).boxed_unsync())
-}
-
-/// A batch without values that none of its rows has. All that it keeps alive would be written, and one of groups keeps those of all groups.
-fn trimmed(batch: RecordBatch) -> RecordBatch {
-    let trimmed = |column: &ArrayRef| match (column.as_binary_view_opt(), column.as_any_dictionary_opt()) {
-        (Some(bytes), _) if bytes.data_buffers().iter().map(Buffer::len).sum::<usize>() > 2 * bytes.total_buffer_bytes_used() => {
-            Arc::new(bytes.gc())
-        }
-        (_, Some(dictionary)) => garbage_collect_any_dictionary(dictionary).unwrap_or_else(|_| column.clone()),
-        _ => column.clone(),
-    };
-    let rows = RecordBatchOptions::new().with_row_count(Some(batch.num_rows()));
-    let columns = batch.columns().iter().map(trimmed).collect();
-    storage::trimmed(RecordBatch::try_new_with_options(batch.schema(), columns, &rows).expect("the same rows"))
 }
 
 struct Sending<F> {
@@ -286,25 +272,4 @@ pub(crate) fn stream(arriving: Arriving, end: Arc<dyn Fn(&End) + Send + Sync>) -
             Ok(batch.map(|batch| (batch, arriving)))
         }
     }))
-}
-
-#[cfg(test)]
-mod tests {
-    use arrow::array::StringArray;
-    use arrow::compute::cast;
-    use arrow::datatypes::DataType;
-
-    use super::*;
-
-    #[test]
-    fn a_few_rows_of_many_travel_without_the_values_of_the_others() {
-        let texts = StringArray::from_iter_values((0..10_000).map(|i| format!("{i:050}")));
-        for kind in [DataType::Utf8View, DataType::BinaryView, DataType::Dictionary(DataType::Int32.into(), DataType::Utf8.into())] {
-            let few = RecordBatch::try_from_iter([("text", cast(&texts, &kind).unwrap())]).unwrap().slice(70, 10);
-            let mut writer = StreamWriter::try_new(Vec::new(), &few.schema()).unwrap();
-            writer.write(&trimmed(few.clone())).unwrap();
-            assert!(writer.get_ref().len() < 4_000, "{kind}: {} bytes", writer.get_ref().len());
-            assert_eq!(trimmed(few.clone()), few);
-        }
-    }
 }

@@ -13,6 +13,7 @@ use parquet::file::properties::WriterProperties;
 
 use super::{Encoder, cannot};
 use crate::Result;
+use crate::wide_rows::trimmed;
 
 /// Rows and bytes of one row group of an answer: what is held until it is written.
 const ROW_GROUP_ROWS: usize = 128 << 10;
@@ -54,7 +55,7 @@ impl Arrow {
 
 impl Encoder for Arrow {
     fn rows(&mut self, batch: &RecordBatch) -> Result<Vec<u8>> {
-        self.writer.write(batch).map_err(|e| cannot("Arrow", &e))?;
+        self.writer.write(&trimmed(batch.clone())).map_err(|e| cannot("Arrow", &e))?;
         Ok(self.written.take())
     }
 

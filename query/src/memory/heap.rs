@@ -1,8 +1,8 @@
 //! What queries really hold, whether they tell the memory pool or not (docs/decisions/0015-the-allocator-counts-what-queries-hold.md).
 //!
-//! A plan that runs has an account. What a thread allocates while it works for the plan is booked there, and is taken off again by whoever frees it: the
+//! A query has an account where it was asked, and each of its tasks on another node. What a thread allocates while it works for it is booked there, and is taken off again by whoever frees it: the
 //! program's allocator keeps a [`Tag`] with each allocation, from [`taken`] for [`given_back`]. Where all accounts together are far above the pool's
-//! bound, the large ones fail at their next [`check`].
+//! bound, those that grow fail at their next [`check`].
 //!
 //! It refuses no allocation and makes nothing spill: that is the pool's. Without such an allocator all accounts are empty.
 
@@ -10,7 +10,7 @@ use std::cell::{Cell, RefCell};
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicIsize, AtomicU32};
+use std::sync::atomic::{AtomicIsize, AtomicU32, AtomicUsize};
 
 use datafusion::common::Result;
 use datafusion::execution::SendableRecordBatchStream;
@@ -26,8 +26,10 @@ const SLOTS: usize = 1 << 14;
 const MIN_BESIDE_BYTES: usize = 512 << 20;
 /// What a thread adds up by itself before it books it.
 const UNBOOKED_BYTES: usize = 256 << 10;
-/// By how much an account has changed when all are looked at again.
-const LOOK_BYTES: usize = 8 << 20;
+/// By how much an account has grown when all are looked at again.
+const LOOK_BYTES: usize = 4 << 20;
+/// One of so many parts of what all may hold is not for the largest.
+const SOONER_PART: usize = 16;
 
 /// Whose an allocation is: the number of an account, which is not given again before 2³² others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -105,8 +107,8 @@ struct Account {
     tag: Tag,
     /// Bytes that all accounts may hold.
     most: usize,
-    /// What it held when all were last looked at for it.
-    looked_at: AtomicIsize,
+    /// The least that it has held since all were last looked at for it.
+    looked_at: AtomicUsize,
 }
 
 impl Account {
@@ -115,23 +117,27 @@ impl Account {
         let is_free = |tag: &Tag| *tag != NOBODY && tag.slot().tag.compare_exchange(NOBODY.0, tag.0, Relaxed, Relaxed).is_ok();
         let tag = (0..SLOTS).map(|_| Tag(NEXT.fetch_add(1, Relaxed))).find(is_free).ok_or(Error::TooMany { limit: SLOTS })?;
         tag.slot().bytes.store(0, Relaxed);
-        Ok(Arc::new(Account { tag, most, looked_at: AtomicIsize::new(0) }))
+        Ok(Arc::new(Account { tag, most, looked_at: AtomicUsize::new(0) }))
     }
 
-    /// Of those that hold too much together, at least one has as much as their mean; the others are not the cause.
-    fn check(&self) -> std::result::Result<(), Error> {
+    /// Whoever grows fails, as those that have grown before may be waiting for their readers; the largest a little sooner, as it is mostly the cause.
+    fn check(&self) -> std::result::Result<(), String> {
         let own = self.tag.slot().held();
-        if own.cast_signed().abs_diff(self.looked_at.load(Relaxed)) < LOOK_BYTES {
+        let looked_at = self.looked_at.load(Relaxed);
+        if own < looked_at {
+            self.looked_at.store(own, Relaxed);
+        }
+        if own < looked_at + LOOK_BYTES {
             return Ok(());
         }
-        let (open, all) = open().fold((0, 0), |(open, all), held| (open + 1, all + held));
-        if all <= self.most || own < all / open {
-            self.looked_at.store(own.cast_signed(), Relaxed);
+        let (largest, all) = open().fold((0, 0), |(largest, all), held| (held.max(largest), all + held));
+        if all <= self.most - if own >= largest { self.most / SOONER_PART } else { 0 } {
+            self.looked_at.store(own, Relaxed);
             return Ok(());
         }
         let [own, all, most] = [own, all, self.most].map(|bytes| bytes >> 20);
-        let held = format!("a part of it holds {own} MiB, all queries of the node {all} MiB, and what cannot spill ends at {most} MiB");
-        Err(Error::OverMemory { message: format!("{held}: ask for fewer rows or groups, or raise query_memory_bytes") })
+        let held = format!("a part of it holds {own} MiB, all queries of the node {all} MiB, of {most} MiB at most");
+        Err(format!("{held}: ask for fewer rows or groups, or raise query_memory_bytes"))
     }
 }
 
@@ -151,8 +157,8 @@ pub(crate) fn held() -> usize {
     open().sum()
 }
 
-/// Whether the plan that this thread works for may go on.
-pub(crate) fn check() -> std::result::Result<(), Error> {
+/// Whether the plan that this thread works for may go on; else who holds how much.
+pub(crate) fn check() -> std::result::Result<(), String> {
     ACCOUNT.with_borrow(|account| account.as_ref().map_or(Ok(()), |account| account.check()))
 }
 
@@ -224,6 +230,10 @@ mod tests {
         Payer(Some(Account::open(most).unwrap()))
     }
 
+    fn grown(payer: &Payer, bytes: usize) -> std::result::Result<(), String> {
+        payer.pays(|| (taken(bytes), check()).1)
+    }
+
     #[test]
     fn bytes_are_of_whom_they_were_taken_for_whoever_gives_them_back() {
         let _alone = ALONE.lock();
@@ -248,15 +258,22 @@ mod tests {
     }
 
     #[test]
-    fn above_the_bound_the_large_one_fails_and_the_small_one_goes_on() {
+    fn near_the_bound_the_large_one_fails_and_the_small_one_goes_on() {
         let _alone = ALONE.lock();
         let (large, small) = (payer(100 * MIB), payer(100 * MIB));
-        let grown = |payer: &Payer, bytes| payer.pays(|| (taken(bytes), check()).1);
-        assert!(grown(&large, 90 * MIB).is_ok());
-        assert!(grown(&small, 20 * MIB).is_ok());
-        assert!(matches!(grown(&large, 10 * MIB), Err(Error::OverMemory { .. })));
+        assert!(grown(&large, 80 * MIB).is_ok());
+        assert!(grown(&small, 15 * MIB).is_ok());
+        assert!(grown(&large, 4 * MIB).is_err());
         drop(large);
         assert!(grown(&small, 70 * MIB).is_ok());
-        assert!(grown(&small, 20 * MIB).is_err());
+    }
+
+    #[test]
+    fn beside_a_large_one_that_waits_nobody_grows_beyond_the_bound() {
+        let _alone = ALONE.lock();
+        let [waiting, next, tiny] = [(); 3].map(|()| payer(100 * MIB));
+        assert!(grown(&waiting, 90 * MIB).is_ok());
+        assert!(grown(&next, 11 * MIB).is_err());
+        assert!(grown(&tiny, MIB).is_ok());
     }
 }

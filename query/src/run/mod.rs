@@ -7,6 +7,7 @@ mod anew;
 pub(crate) mod plan;
 
 use std::collections::BTreeSet;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -33,6 +34,7 @@ use crate::distribute::placement::{only_scans, shards_of};
 use crate::distribute::{Avoid, Course, Placement, Purpose, calls, explained, spread, unless_refused};
 use crate::engine::{Consistency, DEFAULT_MAX_LAG, Inner, Partial, RunOptions, Shortcuts, Verbs};
 use crate::error::Error;
+use crate::memory::heap::Payer;
 use crate::panics::{self, Until};
 use crate::plan_cache::{Form, MAX_TEXT_BYTES, Values};
 use crate::running::Ticket;
@@ -73,7 +75,12 @@ pub(crate) async fn drive(question: Question, failed: Option<Attempt>, ticket: T
 }
 
 async fn driven(question: Question, failed: Option<Attempt>, mut ticket: Ticket, asker: Asker, panics: Until) {
-    match question.begin_or_begin_anew(failed, &mut ticket).await {
+    // Planning computes constants, which may be large.
+    let begun = match Payer::current_or_new(question.engine.sessions.pool()) {
+        Ok(payer) => payer.pays_task(pin!(question.begin_or_begin_anew(failed, &mut ticket))).await,
+        Err(e) => Err(e),
+    };
+    match begun {
         Ok(answering) => answering.pass_on(ticket, asker, panics).await,
         Err(e) => {
             log(&e);

@@ -32,6 +32,8 @@ use crate::table::Which;
 
 /// Batches that one visit to a blocking thread reads; the first visit reads one, so that a short answer is quick.
 const BATCHES_PER_PULL: usize = 4;
+/// Bytes after which it reads no more: all that is read ahead is counted, for each shard and each query.
+const PULLED_BYTES: usize = 4 << 20;
 /// After a batch of fewer rows there is most likely none: that is found out in the same visit.
 const SHORT_ROWS: usize = BATCH_ROWS / 2;
 
@@ -152,7 +154,8 @@ enum Rest {
 fn pull(mut rows: Rows, n: usize, short: usize, stopped: &AtomicBool) -> Pulled {
     let mut batches: VecDeque<RecordBatch> = VecDeque::with_capacity(n + 1);
     let goes_on = |batches: &VecDeque<RecordBatch>| {
-        batches.len() < n || (batches.len() == n && batches.back().is_some_and(|batch| batch.num_rows() < short))
+        let is_little = batches.iter().map(RecordBatch::get_array_memory_size).sum::<usize>() < PULLED_BYTES;
+        (batches.len() < n && is_little) || (batches.len() == n && batches.back().is_some_and(|batch| batch.num_rows() < short))
     };
     while goes_on(&batches) && !stopped.load(Ordering::Relaxed) {
         match rows.next() {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use datafusion::arrow::array::ArrayRef;
 use datafusion::arrow::datatypes::{DataType, FieldRef};
 use datafusion::common::tree_node::{Transformed, TreeNode};
-use datafusion::common::{Result, ScalarValue};
+use datafusion::common::{DFSchema, ExprSchema, Result, ScalarValue};
 use datafusion::logical_expr::expr::WindowFunctionParams;
 use datafusion::logical_expr::function::AccumulatorArgs;
 use datafusion::logical_expr::utils::AggregateOrderSensitivity;
@@ -22,25 +22,28 @@ use crate::error::Error;
 
 /// The plan, once it is optimised, with such aggregates in all its windows. These are never sent to another node.
 pub(crate) fn stoppable_frames(plan: LogicalPlan, stop: &Arc<Stop>) -> Result<LogicalPlan> {
-    let checked = |mut part: Expr| {
+    let checked = |mut part: Expr, given: &DFSchema| {
         if let Expr::WindowFunction(window) = &mut part
             && let WindowFunctionDefinition::AggregateUDF(function) = &mut window.fun
         {
-            *function = CheckedAggregate::of(function.clone(), stop, window.params.filter.is_some());
+            let is_no_text = |column| given.field_from_column(column).is_ok_and(|field| !field.data_type().is_string());
+            let filters_by_texts = window.params.filter.as_ref().is_some_and(|filter| !filter.column_refs().into_iter().all(is_no_text));
+            *function = CheckedAggregate::of(function.clone(), stop, filters_by_texts);
             return Ok(Transformed::yes(part));
         }
         Ok(Transformed::no(part))
     };
-    let plan = plan.transform_up(|step| match step {
-        LogicalPlan::Window(_) => step.map_expressions(|expression| expression.transform_up(checked)),
-        other => Ok(Transformed::no(other)),
+    let plan = plan.transform_up(|step| {
+        let LogicalPlan::Window(window) = &step else { return Ok(Transformed::no(step)) };
+        let given = window.input.schema().clone();
+        step.map_expressions(|expression| expression.transform_up(|part| checked(part, &given)))
     })?;
     Ok(plan.data)
 }
 
-/// Whether a window's aggregate is known to have no FILTER. DataFusion's step does not tell.
-pub(crate) fn has_no_filter(function: &AggregateUDF) -> bool {
-    function.inner().downcast_ref::<CheckedAggregate>().is_some_and(|checked| !checked.has_filter)
+/// Whether a window's aggregate may have a FILTER that reads texts. DataFusion's step does not tell.
+pub(crate) fn may_filter_by_texts(function: &AggregateUDF) -> bool {
+    function.inner().downcast_ref::<CheckedAggregate>().is_none_or(|checked| checked.filters_by_texts)
 }
 
 /// To whoever plans a window it is the function itself.
@@ -48,12 +51,12 @@ pub(crate) fn has_no_filter(function: &AggregateUDF) -> bool {
 struct CheckedAggregate {
     function: Arc<AggregateUDF>,
     stop: Arc<Stop>,
-    has_filter: bool,
+    filters_by_texts: bool,
 }
 
 impl CheckedAggregate {
-    fn of(function: Arc<AggregateUDF>, stop: &Arc<Stop>, has_filter: bool) -> Arc<AggregateUDF> {
-        Arc::new(AggregateUDF::new_from_impl(CheckedAggregate { function, stop: stop.clone(), has_filter }))
+    fn of(function: Arc<AggregateUDF>, stop: &Arc<Stop>, filters_by_texts: bool) -> Arc<AggregateUDF> {
+        Arc::new(AggregateUDF::new_from_impl(CheckedAggregate { function, stop: stop.clone(), filters_by_texts }))
     }
 
     fn checked(&self, inner: Box<dyn Accumulator>) -> Box<dyn Accumulator> {
@@ -108,7 +111,7 @@ impl AggregateUDFImpl for CheckedAggregate {
 
     fn reverse_expr(&self) -> ReversedUDAF {
         match self.function.inner().reverse_expr() {
-            ReversedUDAF::Reversed(reversed) => ReversedUDAF::Reversed(CheckedAggregate::of(reversed, &self.stop, self.has_filter)),
+            ReversedUDAF::Reversed(reversed) => ReversedUDAF::Reversed(CheckedAggregate::of(reversed, &self.stop, self.filters_by_texts)),
             other => other,
         }
     }
@@ -124,7 +127,7 @@ impl AggregateUDFImpl for CheckedAggregate {
 
 impl PartialEq for CheckedAggregate {
     fn eq(&self, other: &CheckedAggregate) -> bool {
-        self.function == other.function && self.has_filter == other.has_filter
+        self.function == other.function && self.filters_by_texts == other.filters_by_texts
     }
 }
 

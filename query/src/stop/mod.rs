@@ -35,7 +35,7 @@ use datafusion_proto::protobuf::PhysicalExprNode;
 use crate::error::Error;
 use crate::memory::heap;
 
-pub(crate) use self::frames::{has_no_filter, stoppable_frames};
+pub(crate) use self::frames::{may_filter_by_texts, stoppable_frames};
 
 /// How long a filter may keep a thread before the thread's other tasks go elsewhere.
 const THREAD_HELD: Duration = Duration::from_millis(10);
@@ -95,7 +95,7 @@ impl Stop {
             KILLED => Err(self.killed()),
             UNWANTED => Err(Error::ShuttingDown),
             _ if Instant::now() >= self.at => Err(self.overdue()),
-            _ => heap::check(),
+            _ => heap::check().map_err(|message| Error::OverMemory { message }),
         }
     }
 }

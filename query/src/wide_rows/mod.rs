@@ -3,11 +3,12 @@
 //! DataFusion's steps give batches of so many rows, whatever a row takes: a list of 160 kB beside 8,192 rows is a batch of a
 //! gigabyte, for which no memory pool is asked. [`bounded`] looks at the rows that go into steps which repeat them (joins,
 //! UNNEST, window functions) and at constants. Where a batch might become too large the query fails with
-//! [`Error::Wide`] and begins anew with fewer rows in each; once it has answered some it cannot any more. Nothing is looked at
-//! where all columns are numbers, times and the texts of tables: those that repeat such a text share it.
+//! [`Error::Wide`] and begins anew with fewer rows in each; once it has answered some it cannot any more. Numbers, times and the texts of tables
+//! are never too wide: those that repeat such a text share it, and aggregates, which may copy it, get few such rows at once.
 
 mod bytes;
 mod texts;
+mod trim;
 mod windows;
 
 use std::any::Any;
@@ -44,12 +45,16 @@ use crate::error::Error;
 use crate::memory::heap::Payer;
 use crate::scope::Scope;
 
+pub(crate) use self::trim::trimmed;
+
 /// Bytes that a batch between two steps may take.
 const MAX_BATCH_BYTES: usize = 128 << 20;
 /// Bytes of the batches with which a query begins anew: rows that come later may be wider.
 const AIM_BYTES: usize = 16 << 20;
 /// Bytes that a step may give which cannot give less at once.
 const MAX_WHOLE_BYTES: usize = 512 << 20;
+/// Sets of groups that a whole batch may go into: CUBE has thousands.
+const SETS_AT_ONCE: usize = 8;
 /// Bytes of an answer's rows that are written at once.
 const WRITTEN_BYTES: usize = 16 << 20;
 
@@ -76,8 +81,12 @@ pub(crate) fn bounded(plan: Arc<dyn ExecutionPlan>, batch_rows: usize, pool: &Ar
             let lists: Arc<[usize]> = unnest.list_column_indices().iter().map(|list| list.index_in_input_schema).collect();
             return with_inputs(step, &Check::Beside(lists));
         }
-        if step.is::<AggregateExec>() {
+        if let Some(sets) = step.downcast_ref::<AggregateExec>().map(|groups| groups.group_expr().groups().len()) {
+            let step = if sets > SETS_AT_ONCE { with_inputs(step, &Check::InSets(sets))?.data } else { step };
             return with_inputs(step, &Check::Kept);
+        }
+        if let Some(better) = step.downcast_ref::<SortExec>().and_then(|sort| sort.dynamic_expressions_produced().pop()) {
+            return with_inputs(step, &Check::Best(better));
         }
         if step.is::<SortPreservingMergeExec>() || (step.is::<SortExec>() && step.fetch().is_none()) {
             return with_inputs(step, &Check::Sorted);
@@ -136,7 +145,7 @@ pub(crate) fn fewer_rows(row_bytes: u64, batch_rows: usize) -> Option<usize> {
     Some((AIM_BYTES / row_bytes.max(1)).max(1)).filter(|fewer| *fewer < batch_rows)
 }
 
-/// An answer's batch in pieces that may be written at once, however often a text is repeated in it.
+/// A batch in pieces that may be written or copied at once, however often a text is repeated in it.
 pub(crate) fn pieces(batch: RecordBatch) -> Vec<RecordBatch> {
     let texts: usize = batch.columns().iter().map(|column| shared_texts(column)).sum();
     if batch.num_rows() < 2 || texts + Bytes::of_rows(&batch).all <= WRITTEN_BYTES {
@@ -165,14 +174,18 @@ enum Check {
     Holding(Arc<MemoryReservation>),
     /// They are asked for once; whether they have been.
     Once(Arc<AtomicBool>),
-    /// Something of each may be kept, untold: before more come, the query must be allowed to go on.
+    /// A copy of each may be kept, untold: before more come, the query must be allowed to go on.
     Kept,
+    /// Each is kept in so many sets of groups.
+    InSets(usize),
+    /// The best are kept, with their batches; this says which are better than those so far.
+    Best(Arc<dyn PhysicalExpr>),
     /// Each batch is kept, and counted with all texts of its buffers.
     Sorted,
     /// They go into window functions without the texts that these do not need.
-    SetAside(Arc<[texts::Aside]>, usize),
+    SetAside(Arc<[texts::Aside]>),
     /// They come from there, and get them back.
-    PutBack(Arc<[texts::Aside]>, usize),
+    PutBack(Arc<[texts::Aside]>),
     /// They are a whole plan's.
     Paid,
 }
@@ -181,7 +194,7 @@ impl Check {
     /// The same for one partition of the step.
     fn of(&self, partition: usize) -> Check {
         let mut check = self.clone();
-        if let Check::Collected(_, at) | Check::Answered(_, at) | Check::SetAside(_, at) | Check::PutBack(_, at) = &mut check {
+        if let Check::Collected(_, at) | Check::Answered(_, at) = &mut check {
             *at = partition;
         }
         check
@@ -210,10 +223,11 @@ impl Check {
             }
             Check::Whole(whole) => whole.hold(batch)?,
             Check::Holding(held) => tracing::trace!(bytes = held.size(), "window functions have ended"),
-            Check::Once(_) | Check::Kept | Check::Paid => return Ok(vec![batch.clone()]),
-            Check::Sorted => return Ok(vec![texts::with_own_texts(batch)?]),
-            Check::SetAside(aside, partition) => return Ok(vec![aside[*partition].without_texts(batch)?]),
-            Check::PutBack(aside, partition) => return Ok(vec![aside[*partition].with_texts(batch)?]),
+            Check::Once(_) | Check::SetAside(_) | Check::PutBack(_) | Check::Paid => return Ok(vec![batch.clone()]),
+            Check::Kept => return Ok(pieces(batch.clone())),
+            Check::Sorted => return Ok(vec![trimmed(batch.clone())]),
+            Check::Best(better) => return Ok(vec![trim::candidates(batch, better)?]),
+            Check::InSets(sets) => rows = (SETS_AT_ONCE * batch_rows / *sets).clamp(1, batch_rows),
         }
         let starts = (0..batch.num_rows()).step_by(rows);
         Ok(starts.map(|start| batch.slice(start, rows.min(batch.num_rows() - start))).collect())
@@ -295,7 +309,12 @@ impl ExecutionPlan for LookedAt {
     }
 
     fn reset_state(self: Arc<Self>) -> Result<Arc<dyn ExecutionPlan>> {
-        let check = if let Check::Once(_) = self.check { Check::Once(Arc::default()) } else { self.check.clone() };
+        let check = match &self.check {
+            Check::Once(_) => Check::Once(Arc::default()),
+            // The sort has another filter from now on.
+            Check::Best(_) => Check::Sorted,
+            same => same.clone(),
+        };
         Ok(looked_at(self.inner.clone().reset_state()?, check))
     }
 
@@ -319,21 +338,24 @@ impl ExecutionPlan for LookedAt {
                 let payer = Payer::current_or_new(context.memory_pool().as_ref()).map_err(|e| scope.fail(e))?;
                 return payer.pays_rows(|| self.inner.execute(partition, context));
             }
-            Check::SetAside(aside, _) => aside[partition].begin(),
+            Check::SetAside(aside) => return Ok(aside[partition].set_aside(self.inner.execute(partition, context)?)),
+            Check::PutBack(aside) => return aside[partition].put_back(|| self.inner.execute(partition, context)),
             _ => {}
         }
         let batch_rows = context.session_config().batch_size();
         let mut check = self.check.of(partition);
         let (going, ending) = (check.clone(), check.clone());
+        let query = scope.clone();
         let rows = self.inner.execute(partition, context)?.flat_map(move |batch| {
-            let passed = batch.and_then(|batch| {
-                let may_go_on = scope.stop.check();
-                may_go_on.and_then(|()| check.pass(&batch, batch_rows)).map_err(|e| scope.fail(e))
-            });
+            let passed = batch.and_then(|batch| check.pass(&batch, batch_rows).map_err(|e| scope.fail(e)));
             let (batches, failed) = passed.map_or_else(|e| (Vec::new(), Some(Err(e))), |batches| (batches, None));
             stream::iter(batches.into_iter().map(Ok).chain(failed))
         });
-        let rows = rows.map(move |batch| batch.and_then(|batch| going.goes_on(&batch).map(|()| batch)));
+        let rows = rows.map(move |batch| {
+            let batch = batch?;
+            query.stop.check().map_err(|e| query.fail(e))?;
+            going.goes_on(&batch).map(|()| batch)
+        });
         let rows = rows.chain(stream::poll_fn(move |_| {
             ending.ended();
             Poll::Ready(None)

@@ -29,8 +29,8 @@ use super::{AIM_BYTES, Check, looked_at, with_inputs};
 pub(super) fn bounded(step: Arc<dyn ExecutionPlan>, pool: &Arc<dyn MemoryPool>) -> Result<Transformed<Arc<dyn ExecutionPlan>>> {
     let Some(window) = step.downcast_ref::<BoundedWindowAggExec>() else { return with_large_values(step, pool) };
     let Some(aside) = Aside::of(window) else { return with_large_values(step, pool) };
-    let step = with_inputs(step, &Check::SetAside(aside.clone(), 0))?.data;
-    Ok(Transformed::yes(looked_at(with_large_values(step, pool)?.data, Check::PutBack(aside, 0))))
+    let step = with_inputs(step, &Check::SetAside(aside.clone()))?.data;
+    Ok(Transformed::yes(looked_at(with_large_values(step, pool)?.data, Check::PutBack(aside))))
 }
 
 fn with_large_values(step: Arc<dyn ExecutionPlan>, pool: &Arc<dyn MemoryPool>) -> Result<Transformed<Arc<dyn ExecutionPlan>>> {

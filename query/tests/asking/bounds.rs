@@ -302,6 +302,28 @@ async fn texts_that_wait_beside_a_window_come_back_to_their_rows() {
     node.cluster.shutdown().await;
 }
 
+/// After its LIMIT a round's window goes on for a moment, beside that of the next.
+#[tokio::test(flavor = "multi_thread")]
+async fn each_round_of_a_recursion_gets_its_own_texts_back() {
+    let node = Node::start().await;
+    let texts = "SELECT value AS v, arrow_cast(lpad(CAST(value AS TEXT), 30), 'Utf8View') AS s FROM generate_series(1, 2000000)";
+    let first = format!("SELECT v, s FROM (SELECT v, s, lead(v, 100) OVER () AS x FROM ({texts})) WHERE v % 3 = 0 AND x > 0 LIMIT 1");
+    let rounds = format!("SELECT 0, 1, arrow_cast('1', 'Utf8View') UNION ALL SELECT n + 1, w.v, w.s FROM r, ({first}) w WHERE n < 30");
+    let sql = format!("WITH RECURSIVE r(n, v, s) AS ({rounds}) SELECT count(*) AS n FROM r WHERE trim(s) = CAST(v AS TEXT)");
+    assert_eq!(node.ask(&sql).await, "n\n31\n");
+    node.cluster.shutdown().await;
+}
+
+/// Each batch has one of the best rows, and 800 kB of texts.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_best_rows_are_kept_without_the_texts_of_their_batches() {
+    let node = Node::with(|o| (o.threads, o.memory_bytes) = (2, 16 << 20)).await;
+    let texts = "SELECT value, arrow_cast(lpad(CAST(value AS TEXT), 100), 'Utf8View') AS s FROM generate_series(1, 819200)";
+    let best = format!("SELECT value, s FROM ({texts}) ORDER BY value % 8192, value LIMIT 100");
+    assert_eq!(node.ask(&format!("SELECT sum(CAST(trim(s) AS BIGINT) / 8192) AS n FROM ({best})")).await, "n\n5050\n");
+    node.cluster.shutdown().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn what_storage_holds_for_a_scan_counts_and_is_given_back() {
     let node = Node::with(|o| o.memory_bytes = 2 << 20).await;
@@ -415,6 +437,7 @@ async fn a_large_value_beside_many_rows_takes_little_memory() {
     node.write("phone,device_id=p1 v=1 1\nphone,device_id=p2 v=2 2").await;
     let list = "SELECT 1 AS k, array_agg(value) AS x, max(value) AS m FROM generate_series(1, 50000)";
     let text = "SELECT string_agg('0123456789', '') AS x FROM generate_series(1, 40000)";
+    let shared = format!("SELECT arrow_cast(x, 'Utf8View') AS x FROM ({text})");
     let many = "generate_series(1, 5000)";
     node.write(&(0..1_500).map(|i| format!("long,device_id=p1 note=\"{}\" {i}\n", "x".repeat(1_000))).collect::<String>()).await;
     let joined = |order: &str| format!("SELECT max(length(x)) AS n FROM (SELECT string_agg(note, ',') OVER ({order}) AS x FROM long)");
@@ -426,6 +449,7 @@ async fn a_large_value_beside_many_rows_takes_little_memory() {
         (format!("SELECT sum(length(x)) AS n FROM ({text}) CROSS JOIN {many}"), "2000000000"),
         (format!("SELECT sum(cardinality(x)) AS n FROM (SELECT (SELECT x FROM ({list})) AS x, value FROM {many})"), "250000000"),
         (joined("ORDER BY time"), "1501499"),
+        (format!("SELECT max(length(x)) AS n FROM (SELECT nth_value(x, 1) AS x FROM ({shared}), {many} GROUP BY value % 2)"), "400000"),
     ] {
         let given = node.csv(&sql, options()).await;
         assert_eq!(given.unwrap_or_else(|e| panic!("{sql}: {e:?}")), format!("n\n{answer}\n"), "{sql}");
