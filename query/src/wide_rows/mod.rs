@@ -40,7 +40,7 @@ use datafusion::physical_plan::{
 use datafusion_distributed::NetworkBoundaryExt;
 use futures::{StreamExt, stream};
 
-use self::bytes::{Bytes, copies, is_copied, shared_texts};
+use self::bytes::{Bytes, bytes_held, copies, is_copied, shared_texts};
 use crate::error::Error;
 use crate::memory::heap::Payer;
 use crate::scope::Scope;
@@ -49,6 +49,10 @@ pub(crate) use self::trim::trimmed;
 
 /// Bytes that a batch between two steps may take.
 const MAX_BATCH_BYTES: usize = 128 << 20;
+/// So many batches of each of its inputs are counted for a merge.
+const MERGED_COPIES: usize = 4;
+/// Bytes of a batch in a sort that are not worth beginning anew for, however wide its rows are.
+const FEW_SORTED_BYTES: usize = 2 << 20;
 /// Bytes of the batches with which a query begins anew: rows that come later may be wider.
 const AIM_BYTES: usize = 16 << 20;
 /// Bytes that a step may give which cannot give less at once.
@@ -88,8 +92,11 @@ pub(crate) fn bounded(plan: Arc<dyn ExecutionPlan>, batch_rows: usize, pool: &Ar
         if let Some(better) = step.downcast_ref::<SortExec>().and_then(|sort| sort.dynamic_expressions_produced().pop()) {
             return with_inputs(step, &Check::Best(better));
         }
-        if step.is::<SortPreservingMergeExec>() || (step.is::<SortExec>() && step.fetch().is_none()) {
+        if step.is::<SortExec>() {
             return with_inputs(step, &Check::Sorted);
+        }
+        if step.is::<SortPreservingMergeExec>() {
+            return with_inputs(step, &Check::Trimmed);
         }
         windows::bounded(step, pool)
     })?;
@@ -181,6 +188,8 @@ enum Check {
     /// The best are kept, with their batches; this says which are better than those so far.
     Best(Arc<dyn PhysicalExpr>),
     /// Each batch is kept, and counted with all texts of its buffers.
+    Trimmed,
+    /// The same, and several batches of as many rows are merged at once.
     Sorted,
     /// They go into window functions without the texts that these do not need.
     SetAside(Arc<[texts::Aside]>),
@@ -201,7 +210,7 @@ impl Check {
     }
 
     /// The rows in batches of no more than so many.
-    fn pass(&mut self, batch: &RecordBatch, batch_rows: usize) -> std::result::Result<Vec<RecordBatch>, Error> {
+    fn pass(&mut self, batch: &RecordBatch, batch_rows: usize, scope: &Scope) -> std::result::Result<Vec<RecordBatch>, Error> {
         let mut rows = batch_rows;
         match self {
             Check::Repeated => fits(Bytes::of_rows(batch).widest, batch_rows)?,
@@ -225,7 +234,17 @@ impl Check {
             Check::Holding(held) => tracing::trace!(bytes = held.size(), "window functions have ended"),
             Check::Once(_) | Check::SetAside(_) | Check::PutBack(_) | Check::Paid => return Ok(vec![batch.clone()]),
             Check::Kept => return Ok(pieces(batch.clone())),
-            Check::Sorted => return Ok(vec![trimmed(batch.clone())]),
+            Check::Trimmed => return Ok(vec![trimmed(batch.clone())]),
+            Check::Sorted => {
+                let batch = trimmed(batch.clone());
+                let bytes = bytes_held(&batch);
+                let row_bytes = MERGED_COPIES * bytes / batch.num_rows().max(1);
+                let has_begun = scope.figures.rows_answered.load(Ordering::Relaxed) > 0;
+                if bytes > FEW_SORTED_BYTES && !has_begun && fewer_rows(row_bytes as u64, batch_rows).is_some() {
+                    fits(row_bytes, batch_rows)?;
+                }
+                return Ok(vec![batch]);
+            }
             Check::Best(better) => return Ok(vec![trim::candidates(batch, better)?]),
             Check::InSets(sets) => rows = (SETS_AT_ONCE * batch_rows / *sets).clamp(1, batch_rows),
         }
@@ -312,7 +331,7 @@ impl ExecutionPlan for LookedAt {
         let check = match &self.check {
             Check::Once(_) => Check::Once(Arc::default()),
             // The sort has another filter from now on.
-            Check::Best(_) => Check::Sorted,
+            Check::Best(_) => Check::Trimmed,
             same => same.clone(),
         };
         Ok(looked_at(self.inner.clone().reset_state()?, check))
@@ -347,7 +366,7 @@ impl ExecutionPlan for LookedAt {
         let (going, ending) = (check.clone(), check.clone());
         let query = scope.clone();
         let rows = self.inner.execute(partition, context)?.flat_map(move |batch| {
-            let passed = batch.and_then(|batch| check.pass(&batch, batch_rows).map_err(|e| scope.fail(e)));
+            let passed = batch.and_then(|batch| check.pass(&batch, batch_rows, &scope).map_err(|e| scope.fail(e)));
             let (batches, failed) = passed.map_or_else(|e| (Vec::new(), Some(Err(e))), |batches| (batches, None));
             stream::iter(batches.into_iter().map(Ok).chain(failed))
         });

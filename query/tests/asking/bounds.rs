@@ -324,6 +324,17 @@ async fn the_best_rows_are_kept_without_the_texts_of_their_batches() {
     node.cluster.shutdown().await;
 }
 
+/// Two batches of 8,192 could not be merged.
+#[tokio::test(flavor = "multi_thread")]
+async fn wide_rows_are_sorted_in_smaller_batches() {
+    let node = Node::with(|o| (o.threads, o.memory_bytes) = (2, 256 << 20)).await;
+    let texts = "SELECT value, arrow_cast(repeat(lpad(CAST(value AS TEXT), 10), 700), 'Utf8View') AS s FROM generate_series(1, 30000)";
+    let numbered = format!("SELECT value, s, row_number() OVER (ORDER BY value DESC) AS n FROM ({texts})");
+    let sql = format!("SELECT sum(octet_length(s)) AS bytes FROM ({numbered}) WHERE value + n = 30001");
+    assert_eq!(node.ask(&sql).await, "bytes\n210000000\n");
+    node.cluster.shutdown().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn what_storage_holds_for_a_scan_counts_and_is_given_back() {
     let node = Node::with(|o| o.memory_bytes = 2 << 20).await;
