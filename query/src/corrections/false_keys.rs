@@ -2,15 +2,16 @@
 //!
 //! The columns of a GROUP BY or DISTINCT are a key. DataFusion goes on to think so above `unnest` (datafusion-expr 55.2, `Unnest::try_new`), and where such rows
 //! were joined with others and are grouped again by more (datafusion-common 55.2, `aggregate_functional_dependencies`). It then leaves out a DISTINCT, a join, or the other
-//! columns of an ORDER BY or GROUP BY. Here they go into these steps through a function that it does not look into. It draws such conclusions already while it reads a
-//! statement, so this is done to each table of a FROM, and to the whole.
+//! columns of an ORDER BY or GROUP BY. Here they go into these steps through a function that it does not look into.
+//!
+//! While it reads a statement it is told of no keys of the tables in a FROM. It would add the columns that hang on them to a GROUP BY, also to each set of a ROLLUP.
 
 use std::cell::Cell;
 use std::sync::Arc;
 
 use datafusion::common::config::ConfigOptions;
 use datafusion::common::tree_node::Transformed;
-use datafusion::common::{Column, Dependency, Result};
+use datafusion::common::{Column, Dependency, FunctionalDependencies, Result};
 use datafusion::logical_expr::planner::{PlannedRelation, RelationPlanner, RelationPlannerContext, RelationPlanning};
 use datafusion::logical_expr::{Aggregate, Distinct, DistinctOn, Expr, LogicalPlan, Projection};
 use datafusion::optimizer::AnalyzerRule;
@@ -18,7 +19,7 @@ use datafusion::sql::sqlparser::ast::TableFactor;
 
 use super::opaque::hidden;
 
-/// The rule, and the planner of tables.
+/// The planner of tables, and the rule. That comes after those of DataFusion, which find the keys again.
 #[derive(Debug)]
 pub(crate) struct FalseKeys;
 
@@ -28,7 +29,7 @@ impl AnalyzerRule for FalseKeys {
     }
 
     fn analyze(&self, plan: LogicalPlan, _config: &ConfigOptions) -> Result<LogicalPlan> {
-        without_keys(plan)
+        with_true_keys(plan)
     }
 }
 
@@ -49,7 +50,21 @@ impl RelationPlanner for FalseKeys {
     }
 }
 
-fn without_keys(plan: LogicalPlan) -> Result<LogicalPlan> {
+fn without_keys(table: LogicalPlan) -> Result<LogicalPlan> {
+    if table.schema().functional_dependencies().is_empty() {
+        return Ok(table);
+    }
+    let schema = Arc::new(table.schema().as_ref().clone().with_functional_dependencies(FunctionalDependencies::empty())?);
+    Ok(match table {
+        LogicalPlan::SubqueryAlias(mut named) => {
+            named.schema = schema;
+            LogicalPlan::SubqueryAlias(named)
+        }
+        other => LogicalPlan::Projection(Projection::new_from_schema(Arc::new(other), schema)),
+    })
+}
+
+fn with_true_keys(plan: LogicalPlan) -> Result<LogicalPlan> {
     let mut is_changed = false;
     let plan = plan.transform_up_with_subqueries(|mut step| {
         let misleading = match &mut step {
@@ -60,7 +75,8 @@ fn without_keys(plan: LogicalPlan) -> Result<LogicalPlan> {
             }
             _ => None,
         };
-        if let Some(rows) = misleading {
+        // A condition on the outer query is taken out later, and its columns with it: these would be there twice.
+        if let Some(rows) = misleading.filter(|rows| rows.all_out_ref_exprs().is_empty()) {
             *rows = Arc::new(with_hidden_keys(rows.clone())?);
             is_changed = true;
         }

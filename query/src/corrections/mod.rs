@@ -81,13 +81,13 @@ pub(crate) fn register(session: &mut SessionState) {
 /// DataFusion's rules that agree on types, and ours before and after them.
 pub(crate) fn analyzer_rules() -> Vec<Arc<dyn AnalyzerRule + Send + Sync>> {
     let mut rules: Vec<Arc<dyn AnalyzerRule + Send + Sync>> = vec![
-        Arc::new(false_keys::FalseKeys),
         Arc::new(zones::Zones),
         Arc::new(decimals::DecimalsAsFloats),
         Arc::new(ordered_once::OrderedOnce),
         Arc::new(patterns::Patterns),
     ];
     rules.extend(Analyzer::new().rules);
+    rules.push(Arc::new(false_keys::FalseKeys));
     rules.push(Arc::new(short_times::ShortTimes));
     rules.push(Arc::new(far_times::FarTimes));
     rules.push(Arc::new(sides::ColumnsLeft));

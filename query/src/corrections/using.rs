@@ -1,6 +1,6 @@
 //! Columns that joins share by `USING` or `NATURAL`, where DataFusion takes them from the side without a row.
 //!
-//! DataFusion does not know a plain `x` in WHERE, and of more than two tables it knows none anywhere. Where all share it by INNER or LEFT
+//! DataFusion does not know a plain `x` in WHERE, and of more than two tables it knows none anywhere; in a subquery it takes the outer query's. Where all share it by INNER or LEFT
 //! JOIN, the first one's is written out. `*` has each once: DataFusion takes that of the table whose name comes first in the alphabet. So
 //! `*` is written out before it sees it, as `a.*, b.* EXCLUDE (x)`. For a plain `x` it takes the left side's: after RIGHT and FULL that may
 //! be NULL, so it is refused.
@@ -74,7 +74,8 @@ impl VisitorMut for Misread {
             }
             select.projection = items;
             let mut names = FullNames::from(&select.from);
-            if joins_several(&select.from) {
+            let is_within_another = self.0.len() > 1;
+            if joins_several(&select.from) || is_within_another {
                 let tables = std::mem::take(&mut select.from);
                 let _ = select.visit(&mut names);
                 select.from = tables;

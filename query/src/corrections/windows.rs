@@ -7,8 +7,7 @@ use std::collections::HashMap;
 use std::ops::ControlFlow;
 
 use datafusion::sql::sqlparser::ast::{
-    Expr, NamedWindowDefinition, NamedWindowExpr, Query, Select, SetExpr, Statement, VisitMut, VisitorMut, WindowFrame, WindowSpec,
-    WindowType,
+    Expr, NamedWindowDefinition, NamedWindowExpr, Query, Select, SetExpr, Statement, VisitMut, VisitorMut, WindowSpec, WindowType,
 };
 
 use crate::Result;
@@ -65,7 +64,7 @@ impl VisitorMut for Windows {
             && let Some(window) = call.over.take()
         {
             match written_out(window, named, &mut self.written_bytes) {
-                Ok(window) => call.over = Some(WindowType::WindowSpec(with_frame(window))),
+                Ok(window) => call.over = Some(WindowType::WindowSpec(window)),
                 Err(e) => return ControlFlow::Break(e),
             }
         }
@@ -89,14 +88,6 @@ impl Windows {
         self.named.push(named);
         ControlFlow::Continue(())
     }
-}
-
-/// The window with the frame that SQL gives it. DataFusion would give it one of ROWS where it takes its order for a key, as it may wrongly (`false_keys`).
-fn with_frame(mut window: WindowSpec) -> WindowSpec {
-    if !window.order_by.is_empty() {
-        window.window_frame.get_or_insert_with(WindowFrame::default);
-    }
-    window
 }
 
 fn written_out(window: WindowType, named: &Named, written_bytes: &mut usize) -> Result<WindowSpec> {
