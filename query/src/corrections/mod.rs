@@ -2,7 +2,7 @@
 //!
 //! | file | what is corrected |
 //! |---|---|
-//! | `using`, `named_casts`, `same_names` | names that it would take for the wrong column, or for one of two |
+//! | `using`, `natural`, `named_casts`, `same_names` | names that it would take for the wrong column, or for one of two |
 //! | `ignored`, `windows` | clauses that it would read over |
 //! | `not_in`, `lists`, `forget` | what it would conclude wrongly where there is NULL: `NOT IN`, `ANY`, lists with columns, two lists for one value; outer joins, ROLLUP |
 //! | `zones`, `short_times`, `far_times`, `years`, `spans` | times: with a zone, in short, far away; how long a span is |
@@ -26,6 +26,7 @@ pub(crate) mod ignored;
 pub(crate) mod kept_texts;
 pub(crate) mod may_fail;
 pub(crate) mod named_casts;
+pub(crate) mod natural;
 pub(crate) mod not_in;
 pub(crate) mod short_texts;
 pub(crate) mod using;

@@ -19,6 +19,7 @@ use futures::TryStreamExt;
 use futures::future::try_join_all;
 
 use super::Question;
+use crate::corrections::natural::PlainNames;
 use crate::corrections::{ignored, named_casts, not_in, short_texts, using, windows};
 use crate::dialect::Statements;
 use crate::distribute::placement::shards_of;
@@ -133,7 +134,16 @@ fn reads_its_recursion(plan: &LogicalPlan) -> Result<bool> {
 
 /// The plan of the text as it is written.
 async fn logical(session: &SessionState, sql: &str) -> Result<LogicalPlan> {
-    let refused = match session.statement_to_plan(parse(session, sql)?).await {
+    let mut statement = parse(session, sql)?;
+    let names = in_sql(&mut statement).map(|asked| PlainNames::of(asked)).unwrap_or_default();
+    let plan = planned(session, statement, sql).await?;
+    names.check(&plan)?;
+    Ok(plan)
+}
+
+/// The plan of the statement that the text is.
+async fn planned(session: &SessionState, statement: Statement, sql: &str) -> Result<LogicalPlan> {
+    let refused = match session.statement_to_plan(statement).await {
         Err(e) if named_casts::may_help(&e) => e,
         planned => return Ok(planned?),
     };
