@@ -3,17 +3,26 @@
 //! Steps that can spill share evenly what the others leave, as in DataFusion's `FairSpillPool`. There they share all of it, so the scan below a
 //! full sort is refused its next batch; and among many of them a share is less than one batch, which nobody can spill. Here a quarter stays free for
 //! steps that cannot spill, and whoever holds little gets it while there is any. Nobody is made to give back: it spills when it next asks.
+//! A scan can neither spill nor do with less: it [waits](resize_in_turn) for others to end.
 
 use std::fmt;
+use std::time::Duration;
 
 use datafusion::common::{Result, human_readable_size, resources_datafusion_err};
 use datafusion::execution::memory_pool::{MemoryConsumer, MemoryLimit, MemoryPool, MemoryReservation};
 use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout_at};
 
 /// One of so many parts of the pool is not shared among steps that can spill.
 const FREE_PART: usize = 4;
 /// One of so many parts is little.
 const LITTLE_PART: usize = 16;
+
+/// How long a scan waits for its turn.
+const PATIENCE: Duration = Duration::from_secs(20);
+/// The same while nobody gives anything back: those who hold it may be waiting for this scan.
+const STANDSTILL: Duration = Duration::from_secs(2);
 
 /// What DataFusion calls the merge of a sort's files. It takes as many at once as it gets room for, so it leaves the free part once it has as much.
 const MERGE: &str = "ExternalSorterMerge";
@@ -23,6 +32,7 @@ const MERGE: &str = "ExternalSorterMerge";
 pub(crate) struct Pool {
     bytes: usize,
     taken: Mutex<Taken>,
+    given_back: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -43,7 +53,7 @@ impl Taken {
 
 impl Pool {
     pub(crate) fn new(bytes: usize) -> Pool {
-        Pool { bytes, taken: Mutex::default() }
+        Pool { bytes, taken: Mutex::default(), given_back: Notify::new() }
     }
 
     /// By how much it may grow.
@@ -66,6 +76,22 @@ impl Pool {
     }
 }
 
+/// Has a reservation of this pool hold so many bytes, once others have given them back. Fails at once where they are more than there is, else when
+/// [`PATIENCE`] or the time that is `left` would be over.
+pub(crate) async fn resize_in_turn(pool: &dyn MemoryPool, reservation: &MemoryReservation, bytes: usize, left: Duration) -> Result<()> {
+    let Some(pool) = pool.downcast_ref::<Pool>().filter(|pool| bytes <= pool.bytes) else { return reservation.try_resize(bytes) };
+    // The asker is to hear what was lacking, not that time is over.
+    let end = Instant::now() + PATIENCE.min(left - left / 8);
+    loop {
+        let given_back = pool.given_back.notified();
+        let Err(refused) = reservation.try_resize(bytes) else { return Ok(()) };
+        let now = Instant::now();
+        if now >= end || timeout_at(end.min(now + STANDSTILL), given_back).await.is_err() {
+            return Err(refused);
+        }
+    }
+}
+
 impl MemoryPool for Pool {
     fn name(&self) -> &str {
         "query_memory_bytes"
@@ -85,6 +111,7 @@ impl MemoryPool for Pool {
 
     fn shrink(&self, reservation: &MemoryReservation, bytes: usize) {
         *self.taken.lock().like(reservation) -= bytes;
+        self.given_back.notify_waiters();
     }
 
     fn try_grow(&self, reservation: &MemoryReservation, bytes: usize) -> Result<()> {
@@ -121,6 +148,8 @@ impl fmt::Display for Pool {
 mod tests {
     use std::sync::Arc;
 
+    use futures::FutureExt;
+
     use super::*;
 
     fn steps<const N: usize>(pool: &Arc<dyn MemoryPool>, can_spill: bool) -> [MemoryReservation; N] {
@@ -139,6 +168,23 @@ mod tests {
         assert!(scan.try_grow(1).is_err());
         drop(sorts);
         assert_eq!(pool.reserved(), 400);
+    }
+
+    #[tokio::test]
+    async fn a_scan_waits_for_others_to_end_but_not_for_those_who_stand_still() {
+        let pool: Arc<dyn MemoryPool> = Arc::new(Pool::new(1_000));
+        let [first, second, third] = steps(&pool, false);
+        let left = 10 * PATIENCE;
+        first.grow(900);
+        assert!(matches!(resize_in_turn(&*pool, &second, 1_001, left).now_or_never(), Some(Err(_))));
+        let mut waiting = Box::pin(resize_in_turn(&*pool, &second, 600, left));
+        for _ in 0..4 {
+            assert!(futures::poll!(&mut waiting).is_pending());
+            first.shrink(125);
+        }
+        assert!(waiting.await.is_ok());
+        assert!(resize_in_turn(&*pool, &third, 1, left).await.is_err());
+        assert_eq!(pool.reserved(), 1_000);
     }
 
     #[test]

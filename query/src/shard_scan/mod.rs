@@ -325,6 +325,7 @@ impl ExecutionPlan for ShardScanExec {
                     counted,
                     lag,
                     memory: MemoryConsumer::new(format!("ShardScan[{shard}]")).register(context.memory_pool()),
+                    pool: context.memory_pool().clone(),
                 };
                 stream::once(read.begin()).try_flatten().boxed()
             }

@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use cluster::ReadPoint;
 use datafusion::arrow::array::RecordBatch;
 use datafusion::common::{DataFusionError, Result};
-use datafusion::execution::memory_pool::MemoryReservation;
+use datafusion::execution::memory_pool::{MemoryPool, MemoryReservation};
 use datafusion::physical_plan::metrics::Gauge;
 use futures::stream;
 use model::{Epoch, ShardId};
@@ -26,6 +26,7 @@ use crate::engine::Shortcuts;
 use crate::error::Error;
 use crate::latest;
 use crate::memory::heap::Payer;
+use crate::memory::pool::resize_in_turn;
 use crate::scope::{BATCH_ROWS, Scope};
 use crate::sweep::Wanted;
 use crate::table::Which;
@@ -53,6 +54,7 @@ pub(super) struct Read {
     pub(super) lag: Gauge,
     /// What storage holds for it, and what is read ahead.
     pub(super) memory: MemoryReservation,
+    pub(super) pool: Arc<dyn MemoryPool>,
 }
 
 impl Read {
@@ -62,7 +64,7 @@ impl Read {
         self.lag.set(self.scope.lag_ms().unwrap_or(0) as usize);
         let stopped = Arc::new(AtomicBool::new(false));
         let held = point.as_ref().map_or(0, |point| self.bytes(&point.view));
-        self.memory.try_grow(held).map_err(|e| self.scope.fail(e.into()))?;
+        self.hold(held).await?;
         let pull = point.as_ref().map(|point| {
             let view = point.view.clone();
             let (which, by_time, shortcuts, stopped) = (self.which, self.by_time, self.scope.shortcuts, stopped.clone());
@@ -84,6 +86,11 @@ impl Read {
             let batch = reading.next().await?;
             Ok(batch.map(|batch| (batch, reading)))
         }))
+    }
+
+    /// Has so many bytes counted for it, when it is its turn.
+    async fn hold(&self, bytes: usize) -> Result<()> {
+        resize_in_turn(&*self.pool, &self.memory, bytes, self.scope.stop.left()).await.map_err(|e| self.scope.fail(e.into()))
     }
 
     /// Of how few rows a batch must be for another to be read with it: not where it may be all that is wanted.
@@ -195,7 +202,7 @@ impl Reading {
             let Some(pulling) = self.pull.take() else { break };
             let pulled = pulling.await.map_err(|e| DataFusionError::ExecutionJoin(Box::new(e)))?;
             let ready: usize = pulled.batches.iter().map(RecordBatch::get_array_memory_size).sum();
-            let counted = self.read.memory.try_resize(self.held + ready).map_err(|e| self.read.scope.fail(e.into()));
+            let counted = self.read.hold(self.held + ready).await;
             let failed = match pulled.rest {
                 _ if counted.is_err() => counted.err(),
                 Rest::End => None,
