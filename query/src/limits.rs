@@ -8,12 +8,17 @@
 //! their number, before any pool is asked; those of a list are counted once it is parsed (`corrections/ignored.rs`). A WITH whose
 //! queries each name the one before twice doubles with every step, and planning cannot be interrupted. All others are counted in
 //! the tokens, before anything recurses, rather too high than too low. Long IN lists and VALUES are flat and only bounded by the
-//! text's length.
+//! text's length; other lists are planned with the square of their length, and each item is a column of a batch.
 
 use std::collections::HashMap;
+use std::ops::ControlFlow;
 
 use datafusion::common::tree_node::TreeNodeRecursion;
 use datafusion::logical_expr::LogicalPlan;
+use datafusion::sql::sqlparser::ast::{
+    Expr, FunctionArg, FunctionArgExpr, FunctionArguments, GroupByExpr, NamedWindowExpr, OrderBy, OrderByKind, Query, Select, Statement,
+    Visit, Visitor, WindowSpec, WindowType,
+};
 use datafusion::sql::sqlparser::keywords::Keyword;
 use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan, Tokenizer};
 
@@ -33,6 +38,10 @@ const MAX_RELATIONS: usize = 100;
 const MAX_WORDS: usize = 1_000;
 /// Open parentheses and brackets.
 const MAX_DEPTH: usize = 100;
+/// Items of one SELECT, GROUP BY, ORDER BY or PARTITION BY; values of one call or list that are not written out.
+const MAX_ITEMS: usize = 4_096;
+/// Those of all such lists.
+const MAX_ALL_ITEMS: usize = 4 * MAX_ITEMS;
 /// Operators of a plan, each use of a WITH query counted.
 const MAX_PLAN_NODES: usize = 5_000;
 
@@ -239,6 +248,74 @@ fn defined<'a>(tokens: &'a [TokenWithSpan], open: usize, opened_at: &[usize]) ->
         at = opened_at[at].checked_sub(1)?;
     }
     word(at).map(|w| w.value.as_str())
+}
+
+/// Refuses a statement with too long lists.
+pub(crate) fn check_lists(statement: &Statement) -> Result<()> {
+    statement.visit(&mut Lists { items: 0 }).break_value().map_or(Ok(()), Err)
+}
+
+struct Lists {
+    items: usize,
+}
+
+impl Lists {
+    fn count(&mut self, items: usize) -> ControlFlow<Error> {
+        self.items += items;
+        match (items > MAX_ITEMS, self.items > MAX_ALL_ITEMS) {
+            (true, _) => ControlFlow::Break(too_large("too many columns or computed values in one list", MAX_ITEMS, "")),
+            (_, true) => ControlFlow::Break(too_large("too many columns and computed values in all lists", MAX_ALL_ITEMS, "")),
+            _ => ControlFlow::Continue(()),
+        }
+    }
+
+    fn count_window(&mut self, window: &WindowSpec) -> ControlFlow<Error> {
+        self.count(window.partition_by.len() + window.order_by.len())
+    }
+}
+
+impl Visitor for Lists {
+    type Break = Error;
+
+    fn pre_visit_query(&mut self, query: &Query) -> ControlFlow<Error> {
+        match &query.order_by {
+            Some(OrderBy { kind: OrderByKind::Expressions(keys), .. }) => self.count(keys.len()),
+            _ => ControlFlow::Continue(()),
+        }
+    }
+
+    fn pre_visit_select(&mut self, select: &Select) -> ControlFlow<Error> {
+        if let GroupByExpr::Expressions(keys, _) = &select.group_by {
+            self.count(keys.len())?;
+        }
+        for named in &select.named_window {
+            if let NamedWindowExpr::WindowSpec(window) = &named.1 {
+                self.count_window(window)?;
+            }
+        }
+        self.count(select.projection.len())
+    }
+
+    fn pre_visit_expr(&mut self, expression: &Expr) -> ControlFlow<Error> {
+        let is_computed = |value: &Expr| match value {
+            Expr::UnaryOp { expr, .. } => !matches!(**expr, Expr::Value(_)),
+            other => !matches!(other, Expr::Value(_) | Expr::TypedString(_)),
+        };
+        match expression {
+            Expr::Array(list) => self.count(list.elem.iter().filter(|value| is_computed(value)).count()),
+            Expr::Function(call) => {
+                if let Some(WindowType::WindowSpec(window)) = &call.over {
+                    self.count_window(window)?;
+                }
+                let FunctionArguments::List(list) = &call.args else { return ControlFlow::Continue(()) };
+                let is_written =
+                    |arg: &&FunctionArg| matches!(arg, FunctionArg::Unnamed(FunctionArgExpr::Expr(value)) if !is_computed(value));
+                // One is no list: `max(a), max(b)` are two items.
+                self.count(list.args.iter().filter(|arg| !is_written(arg)).count().saturating_sub(1))
+            }
+            _ => ControlFlow::Continue(()),
+        }
+    }
 }
 
 /// Refuses plans that are large however short their text is.

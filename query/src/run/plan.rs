@@ -166,6 +166,7 @@ pub(crate) fn parse(session: &SessionState, sql: &str) -> Result<Statement> {
     match (statements.pop_front(), statements.is_empty()) {
         (Some(mut statement), true) => {
             if let Some(asked) = in_sql(&mut statement) {
+                limits::check_lists(asked)?;
                 short_texts::write_out(asked);
                 ignored::check(asked, session)?;
                 windows::write_out(asked)?;
