@@ -23,9 +23,8 @@ use datafusion::logical_expr::{
 };
 
 use crate::error::Error;
-use crate::memory::heap;
 use crate::operators::{self, JOINED};
-use crate::{casts, corrections, matching, percentiles, time_bucket};
+use crate::{casts, corrections, matching, percentiles, stop, time_bucket, wide_rows};
 
 /// Bytes that one call may give, of one batch of rows.
 const MAX_BYTES: u64 = 64 << 20;
@@ -54,6 +53,7 @@ pub(crate) fn register(session: &mut SessionState) {
     casts::register(session);
     operators::register(session);
     percentiles::register(session);
+    wide_rows::calls::register(session);
     corrections::register(session);
     for name in LEFT_OUT {
         session.deregister_udf(name).expect("a session forgets functions");
@@ -339,6 +339,8 @@ impl ScalarUDFImpl for Bounded {
     }
 
     fn invoke_with_args(&self, mut args: ScalarFunctionArgs) -> Result<ColumnarValue> {
+        // Many calls add up, on one batch or while constants are computed.
+        stop::check_current()?;
         let (bytes, limit) = self.bytes(&args)?;
         if bytes > limit && self.growth == Growth::Pairs {
             let message = format!("one call of {} would compare {bytes} pairs of letters, the limit is {limit}", self.name());
@@ -349,8 +351,6 @@ impl ScalarUDFImpl for Bounded {
             // As what it is also where another node hears of it.
             return Err(DataFusionError::ResourcesExhausted(message));
         }
-        // Many calls add up, on one batch or while constants are computed.
-        heap::check().map_err(DataFusionError::ResourcesExhausted)?;
         if self.growth == Growth::Characters {
             args.args[1] = nothing_at_least(&args.args[1]);
         }

@@ -32,9 +32,10 @@ use crate::memory::spill;
 use crate::newest::NewestRows;
 use crate::operators::{BoundOperators, matched};
 use crate::scope::Scope;
-use crate::stop::{stoppable, stoppable_frames};
+use crate::stop::{planning, stoppable, stoppable_frames};
 use crate::stretches::GroupByStretches;
 use crate::sweep::Sweeping;
+use crate::wide_rows::calls::afforded;
 use crate::{corrections, functions};
 
 /// Sessions kept ready; a node with more databases makes them anew.
@@ -148,9 +149,9 @@ impl Sessions {
             .with_relation_planners(vec![Arc::new(FalseKeys)])
             .with_default_features()
             .with_query_planner(Arc::new(Planner))
-            .with_analyzer_rules(corrections::analyzer_rules())
-            .with_optimizer_rules(corrections::optimizer_rules())
-            .with_physical_optimizer_rules(rules(shortcuts))
+            .with_analyzer_rules(planning::analyzer_rules(corrections::analyzer_rules()))
+            .with_optimizer_rules(planning::optimizer_rules(corrections::optimizer_rules()))
+            .with_physical_optimizer_rules(planning::physical_rules(rules(shortcuts)))
             .build();
         functions::register(&mut state);
         for name in ["latest", "LATEST", "Latest"] {
@@ -181,7 +182,7 @@ struct Planner;
 impl QueryPlanner for Planner {
     async fn create_physical_plan(&self, logical: &LogicalPlan, session: &dyn Session) -> Result<Arc<dyn ExecutionPlan>> {
         let stop = &Scope::of(session.config())?.stop;
-        let logical = stoppable_frames(as_plain_texts(matched(in_turn(logical)?)?)?, stop)?;
+        let logical = stoppable_frames(as_plain_texts(afforded(matched(in_turn(logical)?)?)?)?, stop)?;
         let plan = DefaultPhysicalPlanner::default().create_physical_plan(&logical, session).await?;
         stoppable(plan, stop)
     }

@@ -54,3 +54,37 @@ fn more_may_pass_through_a_window_than_a_query_may_hold() {
     );
     assert_eq!(node.ask(&["sql", &sql]).done(), "n,bytes\n500000,1000000000\n");
 }
+
+/// Each would take gigabytes for one batch, or before the first.
+#[test]
+fn what_one_batch_or_a_plan_would_take_at_once_is_refused_in_time() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(&dir);
+    let list = |n: usize, item: fn(usize) -> String| (0..n).map(item).collect::<Vec<_>>().join(", ");
+    let fixed = list(60, |i| format!("arrow_cast(CASE WHEN value < 0 THEN value::text::bytea END, 'FixedSizeBinary({})')", 16_384 - i));
+    let shared = "(SELECT arrow_cast(string_agg('0123456789', ''), 'Utf8View') AS s FROM generate_series(1, 90000))";
+    let constants = list(5_000, |i| format!("repeat('x',{})", 131_000 - i));
+    let first_long = "(SELECT value, repeat(substr(value::text, 1, 1), CASE WHEN value = 1 THEN 900000 ELSE 1 END)::text AS s FROM generate_series(1, 8192))";
+    for (sql, why) in [
+        (format!("SELECT {fixed} FROM generate_series(1, 8192)"), "of 576 MiB at most"),
+        (format!("SELECT arrow_cast(s, 'LargeUtf8') FROM {shared} a JOIN generate_series(1, 8192) b ON length(s) > value"), "one batch"),
+        (format!("SELECT count(*) FROM generate_series(1, 10) WHERE value::text IN ({constants})"), "of 576 MiB at most"),
+        (format!("SELECT max(x) FROM (SELECT first_value(s) OVER (ORDER BY value) AS x FROM {first_long})"), "of 576 MiB at most"),
+    ] {
+        let ran = node.ask(&["sql", &sql]);
+        assert!(ran.code == 1 && ran.err.contains(why), "{sql:.200}: {ran:#?}");
+        assert!(most_held(&node) < 2 << 30, "{sql:.200}: {} bytes", most_held(&node));
+    }
+}
+
+/// Each row goes into 4,096 sets of groups: a whole batch would be 32 GB there before the pool hears of it.
+#[test]
+fn a_cube_gets_few_rows_at_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(&dir);
+    let keys = (0..11).map(|i| format!("value + {i}")).collect::<Vec<_>>().join(", ");
+    let sql = format!("SELECT count(*) FROM (SELECT s FROM {} GROUP BY CUBE(s, {keys}))", long_texts(8_192));
+    let ran = node.ask(&["sql", "--timeout", "5s", &sql]);
+    assert!(ran.code == 1 && ran.err.contains("deadline"), "{ran:#?}");
+    assert!(most_held(&node) < 2 << 30, "{} bytes", most_held(&node));
+}

@@ -8,9 +8,9 @@
 
 use std::cell::{Cell, RefCell};
 use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicIsize, AtomicU32, AtomicUsize};
+use std::sync::{Arc, OnceLock};
 
 use datafusion::common::Result;
 use datafusion::execution::SendableRecordBatchStream;
@@ -19,6 +19,7 @@ use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
 use futures::{StreamExt, future, stream};
 
 use crate::error::Error;
+use crate::stop::Stop;
 
 /// Accounts that may be open at once.
 const SLOTS: usize = 1 << 14;
@@ -109,19 +110,26 @@ struct Account {
     most: usize,
     /// The least that it has held since all were last looked at for it.
     looked_at: AtomicUsize,
+    /// Why it may not go on. That stays so: the planner reads over a constant that has failed.
+    over: OnceLock<String>,
+    /// Of its query.
+    stop: Arc<Stop>,
 }
 
 impl Account {
-    fn open(most: usize) -> std::result::Result<Arc<Account>, Error> {
+    fn open(most: usize, stop: Arc<Stop>) -> std::result::Result<Arc<Account>, Error> {
         static NEXT: AtomicU32 = AtomicU32::new(1);
         let is_free = |tag: &Tag| *tag != NOBODY && tag.slot().tag.compare_exchange(NOBODY.0, tag.0, Relaxed, Relaxed).is_ok();
         let tag = (0..SLOTS).map(|_| Tag(NEXT.fetch_add(1, Relaxed))).find(is_free).ok_or(Error::TooMany { limit: SLOTS })?;
         tag.slot().bytes.store(0, Relaxed);
-        Ok(Arc::new(Account { tag, most, looked_at: AtomicUsize::new(0) }))
+        Ok(Arc::new(Account { tag, most, looked_at: AtomicUsize::new(0), over: OnceLock::new(), stop }))
     }
 
     /// Whoever grows fails, as those that have grown before may be waiting for their readers; the largest a little sooner, as it is mostly the cause.
     fn check(&self) -> std::result::Result<(), String> {
+        if let Some(why) = self.over.get() {
+            return Err(why.clone());
+        }
         let own = self.tag.slot().held();
         let looked_at = self.looked_at.load(Relaxed);
         if own < looked_at {
@@ -137,7 +145,7 @@ impl Account {
         }
         let [own, all, most] = [own, all, self.most].map(|bytes| bytes >> 20);
         let held = format!("a part of it holds {own} MiB, all queries of the node {all} MiB, of {most} MiB at most");
-        Err(format!("{held}: ask for fewer rows or groups, or raise query_memory_bytes"))
+        Err(self.over.get_or_init(|| format!("{held}: ask for fewer rows or groups, or raise query_memory_bytes")).clone())
     }
 }
 
@@ -172,12 +180,19 @@ impl Payer {
         Payer(ACCOUNT.with_borrow(Clone::clone))
     }
 
-    /// The same, else a new one with the bound of this pool.
-    pub(crate) fn current_or_new(pool: &dyn MemoryPool) -> std::result::Result<Payer, Error> {
+    /// The same, else a new one for the query of `stop`, with the bound of this pool.
+    pub(crate) fn current_or_new(pool: &dyn MemoryPool, stop: &Arc<Stop>) -> std::result::Result<Payer, Error> {
         match (Payer::current(), pool.memory_limit()) {
-            (Payer(None), MemoryLimit::Finite(bound)) => Ok(Payer(Some(Account::open(bound.saturating_add(bound.max(MIN_BESIDE_BYTES)))?))),
+            (Payer(None), MemoryLimit::Finite(bound)) => {
+                Ok(Payer(Some(Account::open(bound.saturating_add(bound.max(MIN_BESIDE_BYTES)), stop.clone())?)))
+            }
             (current, _) => Ok(current),
         }
+    }
+
+    /// Until when its query may run.
+    pub(crate) fn stop(&self) -> Option<&Stop> {
+        self.0.as_ref().map(|account| &*account.stop)
     }
 
     /// Does the work for it.
@@ -227,7 +242,7 @@ mod tests {
     static ALONE: Mutex<()> = Mutex::new(());
 
     fn payer(most: usize) -> Payer {
-        Payer(Some(Account::open(most).unwrap()))
+        Payer(Some(Account::open(most, Stop::after(1, std::time::Duration::ZERO)).unwrap()))
     }
 
     fn grown(payer: &Payer, bytes: usize) -> std::result::Result<(), String> {

@@ -76,7 +76,7 @@ pub(crate) async fn drive(question: Question, failed: Option<Attempt>, ticket: T
 
 async fn driven(question: Question, failed: Option<Attempt>, mut ticket: Ticket, asker: Asker, panics: Until) {
     // Planning computes constants, which may be large.
-    let begun = match Payer::current_or_new(question.engine.sessions.pool()) {
+    let begun = match Payer::current_or_new(question.engine.sessions.pool(), &ticket.stop) {
         Ok(payer) => payer.pays_task(pin!(question.begin_or_begin_anew(failed, &mut ticket))).await,
         Err(e) => Err(e),
     };

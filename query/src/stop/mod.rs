@@ -5,10 +5,12 @@
 //! filter lets nothing through. [`stoppable`] has joins take part in cooperative scheduling, and puts a [`Checked`]
 //! around their filters, which asks before every evaluation. A filter that keeps its thread for long hands the other
 //! tasks of that thread to another one, so that queries beside it go on. [`stoppable_frames`] does the same for aggregates over windows.
+//! [`planning`] asks before each rule.
 //!
 //! Not stopped before it is done: one call of one function on one batch.
 
 mod frames;
+pub(crate) mod planning;
 
 use std::cell::Cell;
 use std::fmt;
@@ -19,8 +21,8 @@ use std::time::{Duration, Instant};
 
 use datafusion::arrow::array::RecordBatch;
 use datafusion::arrow::datatypes::{DataType, FieldRef, Schema};
-use datafusion::common::Result;
 use datafusion::common::tree_node::{Transformed, TreeNode};
+use datafusion::common::{DataFusionError, Result};
 use datafusion::logical_expr::ColumnarValue;
 use datafusion::physical_expr::PhysicalExpr;
 use datafusion::physical_expr_common::physical_expr::proto_encode::PhysicalExprEncodeCtx;
@@ -33,7 +35,7 @@ use datafusion::physical_plan::joins::{
 use datafusion_proto::protobuf::PhysicalExprNode;
 
 use crate::error::Error;
-use crate::memory::heap;
+use crate::memory::heap::{self, Payer};
 
 pub(crate) use self::frames::{may_filter_by_texts, stoppable_frames};
 
@@ -98,6 +100,15 @@ impl Stop {
             _ => heap::check().map_err(|message| Error::OverMemory { message }),
         }
     }
+}
+
+/// Whether the query that this thread works for may go on: for functions and rules, which are told of none.
+pub(crate) fn check_current() -> Result<()> {
+    Payer::current().stop().map_or(Ok(()), Stop::check).map_err(|e| match e {
+        // As what it is also where another node hears of it.
+        Error::OverMemory { message } => DataFusionError::ResourcesExhausted(message),
+        other => other.inside(),
+    })
 }
 
 /// The plan with steps that can be stopped.

@@ -14,11 +14,16 @@ pub(super) fn copies(schema: &Schema) -> bool {
 /// The same of one type.
 pub(super) fn is_copied(kind: &DataType) -> bool {
     match kind {
-        DataType::Utf8 | DataType::LargeUtf8 | DataType::Binary | DataType::LargeBinary => true,
+        DataType::Utf8 | DataType::LargeUtf8 | DataType::Binary | DataType::LargeBinary | DataType::FixedSizeBinary(_) => true,
         DataType::List(_) | DataType::LargeList(_) | DataType::FixedSizeList(..) | DataType::Map(..) => true,
         DataType::Struct(fields) => fields.iter().any(|field| is_copied(field.data_type())),
         _ => false,
     }
+}
+
+/// Whether those who repeat a value of this type share it, however large it is.
+pub(super) fn is_shared(kind: &DataType) -> bool {
+    matches!(kind, DataType::Utf8View | DataType::BinaryView)
 }
 
 /// What a copy of some values takes.
@@ -50,6 +55,7 @@ impl Bytes {
     fn of_shared(values: &dyn Array) -> Bytes {
         let longest = match values.data_type() {
             DataType::Utf8View => values.as_string_view().views().iter().map(|&view| length(view)).max().unwrap_or(0),
+            DataType::BinaryView => values.as_binary_view().views().iter().map(|&view| length(view)).max().unwrap_or(0),
             _ => 0,
         };
         Bytes { all: shared_texts(values), widest: longest }
@@ -68,6 +74,7 @@ impl Bytes {
                 let within = Bytes::of(values.as_fixed_size_list().values());
                 Bytes { all: within.all, widest: within.widest.saturating_mul(*length as usize) }
             }
+            DataType::FixedSizeBinary(each) => Bytes { all: *each as usize * values.len(), widest: *each as usize },
             DataType::Struct(_) => Bytes::of_each(values.as_struct().columns().iter()),
             kind => {
                 let each = kind.primitive_width().unwrap_or(PLACE_BYTES);

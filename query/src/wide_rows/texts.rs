@@ -15,11 +15,10 @@ use datafusion::execution::SendableRecordBatchStream;
 use datafusion::physical_expr::utils::collect_columns;
 use datafusion::physical_expr::window::WindowExpr;
 use datafusion::physical_plan::ExecutionPlan;
-use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
 use datafusion::physical_plan::windows::BoundedWindowAggExec;
-use futures::StreamExt;
 use parking_lot::Mutex;
 
+use super::watched::{Run, Watch, mapped};
 use super::windows::aggregate;
 use crate::stop::may_filter_by_texts;
 
@@ -50,7 +49,7 @@ impl Aside {
     }
 
     /// The rows of a run of the step, with their texts. The step asks for its own as it begins.
-    pub(super) fn put_back(&self, begin: impl FnOnce() -> Result<SendableRecordBatchStream>) -> Result<SendableRecordBatchStream> {
+    fn put_back(&self, begin: impl FnOnce() -> Result<SendableRecordBatchStream>) -> Result<SendableRecordBatchStream> {
         let _alone = self.begins.lock();
         let (waiting, unread) = (Waiting::default(), self.unread.clone());
         *self.handed.lock() = Some(waiting.clone());
@@ -63,7 +62,7 @@ impl Aside {
     }
 
     /// The rows that go into that run.
-    pub(super) fn set_aside(&self, rows: SendableRecordBatchStream) -> SendableRecordBatchStream {
+    fn set_aside(&self, rows: SendableRecordBatchStream) -> SendableRecordBatchStream {
         let Some(waiting) = self.handed.lock().take() else { return rows };
         let (read, unread) = (self.read.clone(), self.unread.clone());
         mapped(rows, move |batch| {
@@ -81,11 +80,24 @@ impl Aside {
     }
 }
 
-fn mapped(
-    rows: SendableRecordBatchStream,
-    change: impl Fn(RecordBatch) -> Result<RecordBatch> + Send + 'static,
-) -> SendableRecordBatchStream {
-    Box::pin(RecordBatchStreamAdapter::new(rows.schema(), rows.map(move |batch| change(batch?))))
+/// The rows that go into the step, of each partition.
+#[derive(Debug)]
+pub(super) struct SetAside(pub Arc<[Aside]>);
+
+impl Watch for SetAside {
+    fn rows(&self, run: Run<'_>) -> Result<SendableRecordBatchStream> {
+        Ok(self.0[run.partition].set_aside(run.begin()?))
+    }
+}
+
+/// Those that come from it.
+#[derive(Debug)]
+pub(super) struct PutBack(pub Arc<[Aside]>);
+
+impl Watch for PutBack {
+    fn rows(&self, run: Run<'_>) -> Result<SendableRecordBatchStream> {
+        self.0[run.partition].put_back(|| run.begin())
+    }
 }
 
 /// Answered rows, with the texts that have waited longest in these columns.

@@ -1,16 +1,13 @@
 //! Keeps batches from holding the values of other rows.
 //!
 //! Each batch that a sort, a join or an aggregate gives refers to the texts of all its rows. They would be written with each, counted for each by a merge, and make the next sort spill
-//! each into a file of its own. A sort with a limit keeps a whole batch for one of its rows.
+//! each into a file of its own.
 
 use std::sync::Arc;
 
 use arrow::buffer::Buffer;
 use arrow_select::dictionary::garbage_collect_any_dictionary;
-use datafusion::arrow::array::{ArrayRef, AsArray, BooleanArray, RecordBatch, RecordBatchOptions};
-use datafusion::arrow::compute::filter_record_batch;
-use datafusion::common::Result;
-use datafusion::physical_expr::PhysicalExpr;
+use datafusion::arrow::array::{ArrayRef, AsArray, RecordBatch, RecordBatchOptions};
 
 /// A batch without values that none of its rows has.
 pub(crate) fn trimmed(batch: RecordBatch) -> RecordBatch {
@@ -24,17 +21,6 @@ pub(crate) fn trimmed(batch: RecordBatch) -> RecordBatch {
     let rows = RecordBatchOptions::new().with_row_count(Some(batch.num_rows()));
     let columns = batch.columns().iter().map(trimmed).collect();
     storage::trimmed(RecordBatch::try_new_with_options(batch.schema(), columns, &rows).expect("the same rows"))
-}
-
-/// The rows that a sort with a limit may still keep, by its own filter; and the last, by which it sees that no better ones will come.
-pub(super) fn candidates(batch: &RecordBatch, better: &Arc<dyn PhysicalExpr>) -> Result<RecordBatch> {
-    let has_texts = |column: &ArrayRef| column.as_string_view_opt().is_some_and(|texts| !texts.data_buffers().is_empty());
-    if !batch.columns().iter().any(has_texts) {
-        return Ok(batch.clone());
-    }
-    let better = better.evaluate(batch)?.into_array(batch.num_rows())?;
-    let wanted = better.as_boolean().iter().enumerate().map(|(row, is_better)| is_better == Some(true) || row + 1 == batch.num_rows());
-    Ok(trimmed(filter_record_batch(batch, &wanted.collect::<BooleanArray>())?))
 }
 
 #[cfg(test)]

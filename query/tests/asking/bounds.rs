@@ -161,6 +161,40 @@ async fn statements_that_are_planned_for_long_let_others_go_on() {
     node.cluster.shutdown().await;
 }
 
+/// Planned to its end, this takes many minutes.
+#[tokio::test(flavor = "multi_thread")]
+async fn planning_stops_at_the_deadline() {
+    let node = Node::start().await;
+    let distances: Vec<_> = (0..3_000).map(|i| format!("levenshtein(repeat('a', 9000), repeat('b', {}))", 9_000 - i)).collect();
+    let sql = format!("SELECT 1 FROM generate_series(1, 1) WHERE value IN ({})", distances.join(", "));
+    let options = RunOptions { timeout: Some(Duration::from_millis(500)), ..RunOptions::default() };
+    let started = Instant::now();
+    assert!(matches!(node.csv(&sql, options).await, Err(Error::Deadline { .. })));
+    while node.ask("SELECT count(*) AS n FROM system.queries WHERE state = 'running' AND sql LIKE 'SELECT 1 FROM%'").await != "n\n0\n" {
+        assert!(started.elapsed() < 3 * PATIENCE);
+    }
+    node.cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lists_that_would_be_planned_for_long_are_refused() {
+    let node = Node::start().await;
+    let list = |n: usize| (0..n).map(|i| format!("value + {i}")).collect::<Vec<_>>().join(", ");
+    for sql in [
+        format!("SELECT {} FROM generate_series(1, 1)", list(5_000)),
+        format!("SELECT 1 FROM generate_series(1, 1) GROUP BY {}", list(5_000)),
+        format!("SELECT 1 FROM generate_series(1, 1) ORDER BY {}", list(5_000)),
+        format!("SELECT count(*) OVER (PARTITION BY {}) FROM generate_series(1, 1)", list(5_000)),
+        format!("SELECT [{}] FROM generate_series(1, 1)", list(5_000)),
+        format!("SELECT {} FROM generate_series(1, 1)", vec![format!("greatest({})", list(4_000)); 5].join(", ")),
+    ] {
+        let e = node.csv(&sql, RunOptions::default()).await.unwrap_err();
+        assert!(matches!(&e, Error::TooLarge { what, .. } if what.starts_with("too many columns")), "{sql:.80}: {e:?}");
+    }
+    assert_eq!(node.ask(&format!("SELECT cardinality([{}]) AS n", vec!["-1"; 5_000].join(", "))).await, "n\n5000\n");
+    node.cluster.shutdown().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_query_that_panics_fails_alone() {
     let node = Node::start().await;
@@ -450,6 +484,8 @@ async fn a_large_value_beside_many_rows_takes_little_memory() {
     let text = "SELECT string_agg('0123456789', '') AS x FROM generate_series(1, 40000)";
     let shared = format!("SELECT arrow_cast(x, 'Utf8View') AS x FROM ({text})");
     let many = "generate_series(1, 5000)";
+    let long = "x".repeat(400_000);
+    let first_long = format!("(SELECT value, repeat('x', CASE WHEN value = 1 THEN 400000 ELSE 1 END) AS s FROM {many})");
     node.write(&(0..1_500).map(|i| format!("long,device_id=p1 note=\"{}\" {i}\n", "x".repeat(1_000))).collect::<String>()).await;
     let joined = |order: &str| format!("SELECT max(length(x)) AS n FROM (SELECT string_agg(note, ',') OVER ({order}) AS x FROM long)");
     let options = || RunOptions { timeout: Some(Duration::from_secs(600)), ..RunOptions::default() };
@@ -461,6 +497,16 @@ async fn a_large_value_beside_many_rows_takes_little_memory() {
         (format!("SELECT sum(cardinality(x)) AS n FROM (SELECT (SELECT x FROM ({list})) AS x, value FROM {many})"), "250000000"),
         (joined("ORDER BY time"), "1501499"),
         (format!("SELECT max(length(x)) AS n FROM (SELECT nth_value(x, 1) AS x FROM ({shared}), {many} GROUP BY value % 2)"), "400000"),
+        (
+            format!(
+                "SELECT sum(length(x)) AS n FROM (SELECT lag(chr(65 + value % 2), 9999, '{long}') OVER (ORDER BY value) AS x FROM {many})"
+            ),
+            "2000000000",
+        ),
+        (
+            format!("SELECT sum(octet_length(x)) AS n FROM (SELECT first_value(s) OVER (ORDER BY value) AS x FROM {first_long})"),
+            "2000000000",
+        ),
     ] {
         let given = node.csv(&sql, options()).await;
         assert_eq!(given.unwrap_or_else(|e| panic!("{sql}: {e:?}")), format!("n\n{answer}\n"), "{sql}");
@@ -474,6 +520,9 @@ async fn a_large_value_beside_many_rows_takes_little_memory() {
             .to_owned(),
         joined(""),
         joined("ORDER BY device_id"),
+        format!("SELECT sum(length(x)) FROM (SELECT lead(value::text, 9999, '{long}') OVER (ORDER BY value) AS x FROM {many})"),
+        "SELECT max(length(x)) FROM (SELECT max(repeat('x', CASE WHEN value = 1 THEN 10000 ELSE 1 END)) OVER () AS x FROM generate_series(1, 300000))"
+            .to_owned(),
     ] {
         let e = node.csv(&sql, options()).await.unwrap_err();
         assert!(matches!(e, Error::OverMemory { .. }), "{sql}: {e:?}");
