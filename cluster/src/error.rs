@@ -168,6 +168,19 @@ pub enum Error {
         /// Why it has stopped.
         why: String,
     },
+    /// The rows of a shard that is split off are still in a replica of the other half.
+    #[error(
+        "node {node} has the rows of shard {shard} in its replica of shard {parent}, from which they are being split off. Nothing is given up: \
+         recover shard {parent} first where it is lost too; then, if shard {shard} has no leader after a moment, try again"
+    )]
+    NotFounded {
+        /// The new shard.
+        shard: ShardId,
+        /// The one that is split.
+        parent: ShardId,
+        /// The node's name.
+        node: String,
+    },
     /// The outcome of a write is not known: it may or may not be stored.
     #[error("the outcome of a write to shard {shard} is unknown: {why}")]
     Unknown {
@@ -264,6 +277,7 @@ impl Error {
             Error::Outdated { .. }
             | Error::NotLost { .. }
             | Error::OnlyStopped { .. }
+            | Error::NotFounded { .. }
             | Error::NoShard { .. }
             | Error::OutOfRange { .. } => ErrorKind::YourRequest,
             Error::Stopped { .. } | Error::OtherCluster { .. } => ErrorKind::Broken,

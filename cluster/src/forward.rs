@@ -14,7 +14,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
-use model::{LogIndex, NodeId, ReplicaId, ShardId, Term};
+use model::{Epoch, LogIndex, NodeId, ReplicaId, ShardId, Term};
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 use storage::WritePart;
@@ -66,6 +66,12 @@ pub(crate) struct Leading {
     /// Why this node's replica takes no part, if it has one that does not.
     #[serde(default)]
     pub(crate) stopped: Option<String>,
+    /// The version of its replica's range, and whether that still keeps a half that was split off; older programs do not say.
+    #[serde(default)]
+    pub(crate) range: Option<(Epoch, bool)>,
+    /// Whether it had a replica whose folder has gone.
+    #[serde(default)]
+    pub(crate) is_gone: bool,
 }
 
 /// How much of its shard a replica has.
@@ -166,6 +172,9 @@ impl Cluster {
                 last: replica.log().last().map(|last| (last.leader_id.term, last.index)),
                 has: Some(replica.has()),
                 stopped: None,
+                // In this order: a split that is applied between the two shows in the second.
+                range: Some((replica.store().range().version, replica.store().is_splitting())),
+                is_gone: false,
             });
         }
         let stopped = self.residents.get(shard).and_then(|slot| slot.why_stopped());
@@ -173,7 +182,7 @@ impl Cluster {
         if stopped.is_none() && blocking(move || Ok(shared.has_replica_of(shard))).await? {
             return Err(Error::TryAgain(format!("the replica of shard {shard} is not open yet")));
         }
-        Ok(Leading { stopped, ..Leading::default() })
+        Ok(Leading { stopped, is_gone: self.shared.known.get(shard).is_some(), ..Leading::default() })
     }
 
     /// Has a part kept: returns once it is synced by a majority, committed and applied.

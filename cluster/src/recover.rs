@@ -5,6 +5,7 @@
 //! begins empty. Then it is replicated anew, like any shard that has too few replicas. What was given up can never come
 //! back: its nodes are marked as gone, and a node that is gone is not heard by any group (`peer/raft.rs`). So nothing is given up
 //! while a node that may have a replica is there and does not say what it has: it may have just started, and still be opening it.
+//! Nor does a shard that is split off begin empty while its rows are still in a replica of the other half.
 //!
 //! ```text
 //! POST /peer/v1/shards/N/recover   -> JSON Held: to the one node whose replica goes on, or begins
@@ -22,7 +23,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
-use model::{LogIndex, NodeId, ShardId, Term, Timestamp};
+use model::{Epoch, LogIndex, NodeId, ShardId, Term, Timestamp};
 use openraft::Raft;
 use openraft::async_runtime::WatchReceiver;
 use openraft::storage::RaftStateMachine;
@@ -91,10 +92,14 @@ impl Cluster {
             None => self.shard_map().range_of_shard(shard).map(|range| (range.start, range.last)).ok_or_else(unknown)?,
         };
         let keepers = state.keepers();
-        let may_have = state.nodes.values().filter(|node| keepers.contains(&node.id) && !node.given_up);
-        let asked = may_have.map(|node| async move { (node.id, several_times(|| self.leading_within(shard, node.id, ASK_TIMEOUT)).await) });
-        let answers: BTreeMap<NodeId, Leading> =
-            join_all(asked).await.into_iter().filter_map(|(node, answer)| Some((node, answer?))).collect();
+        let may_have = state.nodes.values().filter(|node| keepers.contains(&node.id) && !node.given_up).map(|node| node.id);
+        let split_from = splitting.map(|(parent, going)| (*parent, Epoch(going.version.0 + 1))).or(placement.split_from);
+        let asked = may_have.map(|node| async move { Some((node, self.what_is_at(node, shard, split_from).await?)) });
+        let (mut answers, mut founds) = (BTreeMap::new(), None);
+        for (node, (answer, from)) in join_all(asked).await.into_iter().flatten() {
+            answers.insert(node, answer);
+            founds = founds.or(from.map(|parent| (node, parent)));
+        }
         let moved = splitting.map_or(shard, |(parent, _)| *parent);
         let placed: Vec<NodeId> = placement.replicas.iter().copied().chain(state.moves.may_still_hold(moved)).collect();
         let choice = choose(&answers, &placed);
@@ -103,6 +108,9 @@ impl Cluster {
         }
         let lost: BTreeSet<NodeId> = choice.voters.iter().filter(|node| !choice.left.contains(node)).copied().collect();
         let name = |id: &NodeId| state.nodes.get(id).map_or_else(|| id.to_string(), |node| node.name.clone());
+        if let (Some((node, parent)), None) = (founds, choice.goes_on) {
+            return Err(Error::NotFounded { shard, parent, node: name(&node) });
+        }
         let silent = state.nodes.values().filter(|node| !node.given_up && !answers.contains_key(&node.id)).map(|node| node.id);
         let silent: BTreeSet<NodeId> = silent.filter(|node| keepers.contains(node) || lost.contains(node)).collect();
         // An answer may be late, and who has yet to open its replica gives none. Who is given up stops for ever.
@@ -139,6 +147,24 @@ impl Cluster {
             node: name(&node),
             held: held.filter(|_| choice.goes_on.is_some()),
         })
+    }
+
+    /// What a node has of a shard; and the shard that this one is `split_from`, if its rows are still in the node's replica of that. With the
+    /// shard goes the version that the split gives both. `None`: it does not say.
+    async fn what_is_at(&self, node: NodeId, shard: ShardId, split_from: Option<(ShardId, Epoch)>) -> Option<(Leading, Option<ShardId>)> {
+        let ask = |shard| several_times(move || self.leading_within(shard, node, ASK_TIMEOUT));
+        // That one first: the rows go from there to here, and may do so between two questions.
+        let keeps_half = match split_from {
+            Some((parent, split)) => {
+                let whole = ask(parent).await?;
+                // A replica that has only begun has no rows of either half.
+                whole.last.is_some() && whole.range.is_some_and(|(is, keeps)| is < split || (is == split && keeps))
+            }
+            None => false,
+        };
+        let answer = ask(shard).await?;
+        let founds = keeps_half && answer.replica.is_none() && answer.stopped.is_none() && !answer.is_gone;
+        Some((answer, split_from.filter(|_| founds).map(|(parent, _)| parent)))
     }
 
     /// Whether a node is there that has not said what it has.

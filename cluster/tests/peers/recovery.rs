@@ -314,9 +314,10 @@ async fn a_replica_that_lacks_files_while_its_shard_is_split_goes_on_with_both_h
     world.kill(leader);
     world.hosts[left].disk.set_capacity(u64::MAX);
     wait("the metadata group is led again", || async { node.refresh().await.ok() }).await;
+    let error = node.recover(child).await.unwrap_err();
+    assert!(matches!(error, cluster::Error::NotFounded { parent, .. } if parent == shard), "{error}");
     assert!(node.recover(shard).await.unwrap().held.is_some());
-    wait("the new shard to be founded", || async { node.read_stale(child).ok() }).await;
-    node.recover(child).await.unwrap();
+    assert!(wait("the new shard to go on", || async { node.recover(child).await.ok() }).await.held.is_some());
     wait("the new shard in every map", || async {
         let mut running = world.hosts.iter().filter_map(|host| host.running.as_ref());
         running.all(|running| running.node.shard_map().range_of_shard(child).is_some()).then_some(())
@@ -324,6 +325,31 @@ async fn a_replica_that_lacks_files_while_its_shard_is_split_goes_on_with_both_h
     .await;
     assert_eq!(world.rows(&table).await, rows);
     write(&node, &table, 2, 0..40, &mut rows).await;
+    assert_eq!(world.rows(&table).await, rows);
+}
+
+/// Whoever follows the one command with the other at once must not have the new shard begin empty.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_split_that_was_only_asked_for_takes_place_when_its_shard_goes_on() {
+    let mut world = World::new(&["storage"; 5], 1);
+    world.start(&[0, 1, 2, 3, 4], Some(5)).await;
+    let (table, shard, mut rows) = (world.table().await, ShardId(0), Rows::new());
+    write(world.node(0), &table, 0, 0..40, &mut rows).await;
+    let replicas = world.node(0).replicas(shard);
+    let holders: Vec<usize> = (0..5).filter(|i| replicas.contains(&world.node(*i).node_id())).collect();
+    let node = world.node(holders[0]).clone();
+    has_all(&node, &table, &rows).await;
+    holders[1..].iter().for_each(|i| world.kill(*i));
+    let child = wait("the split to be decided", || async { node.split(shard, None).await.ok() }).await;
+    assert!(matches!(node.recover(child).await, Err(cluster::Error::NotFounded { .. })));
+    assert!(node.recover(shard).await.unwrap().held.is_some());
+    wait("the new shard in every map", || async {
+        let recovered = node.recover(child).await;
+        assert!(recovered.as_ref().map_or(true, |recovered| recovered.held.is_some()), "{recovered:?}");
+        let mut running = world.hosts.iter().filter_map(|host| host.running.as_ref());
+        running.all(|running| running.node.shard_map().range_of_shard(child).is_some()).then_some(())
+    })
+    .await;
     assert_eq!(world.rows(&table).await, rows);
 }
 
