@@ -18,6 +18,7 @@
 //! POST /peer/v1/join   NodeInfo -> Taken         take me into yours
 //! ```
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -149,17 +150,22 @@ impl Introduction {
         })
     }
 
-    /// Refuses to be a node that runs already, where it was reached before: this data directory is then a copy of its own. Nobody else has
-    /// been told of this address yet. The others would take the two for one, and count on what only one of them has.
-    pub(crate) async fn refuse_to_be_two(&self) -> Result<()> {
-        let before = self.identity.lock().rpc.clone().filter(|before| *before != self.me.rpc);
-        if let Some(before) = before {
-            let hello = serde_json::to_vec(&Hello { node: self.me.clone(), cluster: self.cluster() }).expect("writing to memory");
-            let answers = self.ask(&before, &hello).await;
+    /// Refuses to be a node that runs already, where it was reached before or where those of `join` know it: this data directory is then a copy of
+    /// its own. The others would take the two for one, and count on what only one of them has. So nobody is told of this address yet.
+    pub(crate) async fn refuse_to_be_two(&self, join: &[String]) -> Result<()> {
+        let before = self.identity.lock().rpc.clone();
+        if self.cluster().is_some() && before.as_ref() != Some(&self.me.rpc) {
+            let nowhere = NodeInfo { rpc: String::new(), ..self.me.clone() };
+            let hello = serde_json::to_vec(&Hello { node: nowhere, cluster: self.cluster() }).expect("writing to memory");
             // This process may be reached there, too.
-            if answers.iter().flatten().any(|answer| answer.node.id == self.me.id && answer.node.rpc != self.me.rpc) {
+            let is_twin = |node: &NodeInfo| node.id == self.me.id && node.rpc != self.me.rpc && !node.rpc.is_empty();
+            let mut answers = self.ask_each(before.iter().chain(join), &hello).await;
+            let known = answers.iter().flat_map(|answer| &answer.nodes).filter(|node| is_twin(node));
+            let elsewhere: BTreeSet<String> = known.map(|node| node.rpc.clone()).filter(|rpc| Some(rpc) != before.as_ref()).collect();
+            answers.extend(self.ask_each(elsewhere.iter(), &hello).await);
+            if let Some(twin) = answers.iter().map(|answer| &answer.node).find(|node| is_twin(node)) {
                 let way_out = "start a new node with an empty --data-dir, or stop that one first and never start both";
-                let why = format!("the node whose data directory this is runs already, at {before}, and this is a copy: {way_out}");
+                let why = format!("the node whose data directory this is runs already, at {}, and this is a copy: {way_out}", twin.rpc);
                 return Err(Error::OtherCluster { why });
             }
         }
@@ -167,6 +173,12 @@ impl Introduction {
             identity.rpc = Some(self.me.rpc.clone());
             Ok(())
         })
+    }
+
+    /// Who answers at these addresses.
+    async fn ask_each(&self, names: impl Iterator<Item = &String>, hello: &[u8]) -> Vec<HelloAnswer> {
+        let asked = names.filter(|name| **name != self.me.rpc).map(|name| self.ask(name, hello));
+        join_all(asked).await.into_iter().flatten().flatten().collect()
     }
 
     /// Answers a hello, and takes note of where the other is.

@@ -90,7 +90,7 @@ async fn open(options: ClusterOptions, runtimes: Runtimes) -> Result<Arc<Cluster
             let introduction = Introduction::new(me.clone(), identity.clone(), disk.clone(), options.data_dir.clone(), peers.clone());
             let switchboard = Switchboard::new(introduction, peers, room.clone());
             with.door.open(switchboard.clone());
-            switchboard.introduction.refuse_to_be_two().await?;
+            switchboard.introduction.refuse_to_be_two(&with.join).await?;
             let belongs = switchboard.introduction.find(&with.join, with.bootstrap_expect, new_cluster).await?;
             (Some(switchboard), belongs)
         }

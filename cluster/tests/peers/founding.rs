@@ -144,6 +144,19 @@ async fn a_copy_of_a_running_nodes_directory_does_not_start_beside_it() {
     world.start(&[3], None).await;
 }
 
+/// A cluster is grown by copies of the first machine, which has never had an address.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_of_a_node_that_was_alone_does_not_join_it() {
+    let mut world = World::new(&["storage"; 2], 1);
+    Cluster::start(ClusterOptions { peers: None, ..world.options(0, None) }).await.unwrap().shutdown().await;
+    let stopped = world.hosts[0].disk.kill();
+    world.hosts[1].disk = stopped.kill();
+    world.hosts[0].disk = stopped.kill();
+    world.start(&[0], None).await;
+    let Err(error) = Cluster::start(world.options(1, None)).await else { panic!("both would answer, each for itself") };
+    assert!(error.to_string().contains(&format!("runs already, at {}", world.hosts[0].address)), "{error}");
+}
+
 /// Nobody else can say whether it is there.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_is_alone_does_not_give_itself_up_for_another_of_its_name() {
