@@ -79,7 +79,7 @@ pub struct Tls {
     seen: Mutex<Vec<Stamp>>,
 }
 
-/// What changes when a file does.
+/// What changes when a file does: with the time of its last change, which nobody can set as `cp -p` sets that of its content.
 type Stamp = Option<(u64, i64, i64, u64)>;
 
 impl Tls {
@@ -139,7 +139,7 @@ impl Tls {
 }
 
 fn stamps(files: &Files) -> Vec<Stamp> {
-    files.all().map(|path| std::fs::metadata(path).ok().map(|m| (m.ino(), m.mtime(), m.mtime_nsec(), m.len()))).collect()
+    files.all().map(|path| std::fs::metadata(path).ok().map(|m| (m.ino(), m.ctime(), m.ctime_nsec(), m.len()))).collect()
 }
 
 fn provider() -> Arc<CryptoProvider> {
