@@ -19,7 +19,7 @@ pub(super) fn run(args: &PathArgs) -> anyhow::Result<()> {
     let dir = if args.path.is_file() { super::folder_of(&args.path) } else { &args.path };
     let found = manifest::find(&RealDisk, dir)?;
     // A shard has a manifest from its first flush on.
-    let is_data_dir = dir.join("shards").is_dir();
+    let is_data_dir = dir.join("shards").is_dir() || dir.join("identity").is_file();
     anyhow::ensure!(
         is_data_dir || !found.is_empty(),
         "there is no manifest in {}: name a data directory or a shard's folder",
