@@ -19,6 +19,7 @@ use datafusion::logical_expr::{
     StatisticsArgs,
 };
 
+use super::struct_extremes::{OfAll, OfGroups, Order};
 use super::whole_sums::args_for;
 
 /// Puts them in the place of DataFusion's.
@@ -31,6 +32,13 @@ pub(crate) fn register(session: &mut SessionState) {
 
 #[derive(Debug, PartialEq, Eq, Hash)]
 struct Extreme(Arc<AggregateUDF>);
+
+impl Extreme {
+    /// That of its values, where these are structs.
+    fn order(&self, args: &AccumulatorArgs<'_>) -> Option<Order> {
+        Order::of(args.return_field.data_type(), self.is_descending() == Some(true))
+    }
+}
 
 impl AggregateUDFImpl for Extreme {
     fn name(&self) -> &str {
@@ -50,11 +58,11 @@ impl AggregateUDFImpl for Extreme {
     }
 
     fn accumulator(&self, args: AccumulatorArgs<'_>) -> Result<Box<dyn Accumulator>> {
-        self.0.inner().accumulator(args)
+        self.order(&args).map_or_else(|| self.0.inner().accumulator(args), |order| Ok(Box::new(OfAll::new(order, false))))
     }
 
     fn create_sliding_accumulator(&self, args: AccumulatorArgs<'_>) -> Result<Box<dyn Accumulator>> {
-        self.0.inner().create_sliding_accumulator(args)
+        self.order(&args).map_or_else(|| self.0.inner().create_sliding_accumulator(args), |order| Ok(Box::new(OfAll::new(order, true))))
     }
 
     fn groups_accumulator_supported(&self, args: AccumulatorArgs<'_>) -> bool {
@@ -62,6 +70,9 @@ impl AggregateUDFImpl for Extreme {
     }
 
     fn create_groups_accumulator(&self, args: AccumulatorArgs<'_>) -> Result<Box<dyn GroupsAccumulator>> {
+        if let Some(order) = self.order(&args) {
+            return Ok(Box::new(OfGroups::new(order)));
+        }
         let kind = args.return_field.data_type().clone();
         if !kind.is_floating() {
             return self.0.inner().create_groups_accumulator(args);

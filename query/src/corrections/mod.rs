@@ -12,6 +12,7 @@
 //! | `skipped`, `zeros`, `patterns`, `sides` | rows that `OFFSET`, `IN`, `~` and `5 = x` would miss |
 //! | `whole_numbers`, `whole_sums` | `+`, `-`, `*` and `sum` of integers, which never wrap |
 //! | `decimals`, `one_nan`, `extremes`, `moving_sums` | floats: beside decimals, NaN, the greatest of a group, sums over a frame that moves |
+//! | `struct_extremes` | the least and the greatest of structs with a field that is NULL |
 //! | `ordered_once`, `lead_lag`, `null_keys` | an order that says a thing twice; `lead` and `lag` with `IGNORE NULLS`; `RANGE` where the order is NULL |
 //! | `computed_keys` | an order by what it cannot reason about, which it refuses |
 //! | `distinct_texts`, `kept_texts` | memory that it takes for the texts of many groups and does not count |
@@ -51,6 +52,7 @@ mod short_times;
 mod sides;
 mod skipped;
 mod spans;
+mod struct_extremes;
 mod whole_numbers;
 mod whole_sums;
 mod years;
