@@ -9,7 +9,7 @@ use std::ops::ControlFlow;
 use datafusion::common::tree_node::TreeNodeRecursion;
 use datafusion::logical_expr::{Expr as Planned, LogicalPlan};
 use datafusion::sql::sqlparser::ast::{
-    Expr, Ident, JoinConstraint, JoinOperator, Query, Select, Statement, TableFactor, TableWithJoins, Visit, Visitor, visit_expressions,
+    Expr, Ident, JoinConstraint, JoinOperator, Query, Select, Statement, TableFactor, TableWithJoins, Visit, Visitor,
 };
 
 use crate::Result;
@@ -19,7 +19,10 @@ use crate::error::Error;
 #[derive(Default)]
 pub(crate) struct PlainNames {
     names: Vec<Ident>,
-    queries: usize,
+    /// Expressions and LATERAL tables that are being read: a query in one of them has another around it.
+    outer: usize,
+    /// Of each query and SELECT that is being read, whether it is such a one.
+    may_misread: Vec<bool>,
 }
 
 impl PlainNames {
@@ -59,29 +62,46 @@ impl Visitor for PlainNames {
     type Break = ();
 
     fn pre_visit_query(&mut self, _query: &Query) -> ControlFlow<()> {
-        self.queries += 1;
+        self.may_misread.push(false);
         ControlFlow::Continue(())
     }
 
     fn post_visit_query(&mut self, _query: &Query) -> ControlFlow<()> {
-        self.queries -= 1;
+        self.may_misread.pop();
         ControlFlow::Continue(())
     }
 
     fn pre_visit_select(&mut self, select: &Select) -> ControlFlow<()> {
-        if self.queries < 2 || !select.from.iter().any(is_natural) {
-            return ControlFlow::Continue(());
+        self.may_misread.push(self.outer > 0 && select.from.iter().any(is_natural));
+        ControlFlow::Continue(())
+    }
+
+    fn post_visit_select(&mut self, _select: &Select) -> ControlFlow<()> {
+        self.may_misread.pop();
+        ControlFlow::Continue(())
+    }
+
+    fn pre_visit_table_factor(&mut self, table: &TableFactor) -> ControlFlow<()> {
+        self.outer += usize::from(matches!(table, TableFactor::Derived { lateral: true, .. }));
+        ControlFlow::Continue(())
+    }
+
+    fn post_visit_table_factor(&mut self, table: &TableFactor) -> ControlFlow<()> {
+        self.outer -= usize::from(matches!(table, TableFactor::Derived { lateral: true, .. }));
+        ControlFlow::Continue(())
+    }
+
+    fn pre_visit_expr(&mut self, part: &Expr) -> ControlFlow<()> {
+        self.outer += 1;
+        if let (Expr::Identifier(name), Some(true)) = (part, self.may_misread.last()) {
+            self.names.push(name.clone());
         }
-        // Those of its tables are their own.
-        let mut note = |part: &Expr| {
-            if let Expr::Identifier(name) = part {
-                self.names.push(name.clone());
-            }
-            ControlFlow::Continue(())
-        };
-        visit_expressions(&select.projection, &mut note)?;
-        visit_expressions(&select.group_by, &mut note)?;
-        [&select.selection, &select.having, &select.qualify].into_iter().try_for_each(|clause| visit_expressions(clause, &mut note))
+        ControlFlow::Continue(())
+    }
+
+    fn post_visit_expr(&mut self, _part: &Expr) -> ControlFlow<()> {
+        self.outer -= 1;
+        ControlFlow::Continue(())
     }
 }
 
