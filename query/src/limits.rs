@@ -274,6 +274,14 @@ impl Lists {
     }
 }
 
+/// Whether it is more than a constant with a sign or a type.
+fn is_computed(mut value: &Expr) -> bool {
+    while let Expr::UnaryOp { expr, .. } | Expr::Cast { expr, .. } | Expr::Nested(expr) = value {
+        value = expr;
+    }
+    !matches!(value, Expr::Value(_) | Expr::TypedString(_) | Expr::Interval(_))
+}
+
 impl Visitor for Lists {
     type Break = Error;
 
@@ -297,10 +305,6 @@ impl Visitor for Lists {
     }
 
     fn pre_visit_expr(&mut self, expression: &Expr) -> ControlFlow<Error> {
-        let is_computed = |value: &Expr| match value {
-            Expr::UnaryOp { expr, .. } => !matches!(**expr, Expr::Value(_)),
-            other => !matches!(other, Expr::Value(_) | Expr::TypedString(_)),
-        };
         match expression {
             Expr::Array(list) => self.count(list.elem.iter().filter(|value| is_computed(value)).count()),
             Expr::Function(call) => {

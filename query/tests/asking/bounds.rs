@@ -191,7 +191,7 @@ async fn lists_that_would_be_planned_for_long_are_refused() {
         let e = node.csv(&sql, RunOptions::default()).await.unwrap_err();
         assert!(matches!(&e, Error::TooLarge { what, .. } if what.starts_with("too many columns")), "{sql:.80}: {e:?}");
     }
-    assert_eq!(node.ask(&format!("SELECT cardinality([{}]) AS n", vec!["-1"; 5_000].join(", "))).await, "n\n5000\n");
+    assert_eq!(node.ask(&format!("SELECT cardinality([{}]) AS n", vec!["-1::bigint"; 5_000].join(", "))).await, "n\n5000\n");
     node.cluster.shutdown().await;
 }
 
