@@ -3,7 +3,7 @@
 //! Steps that can spill share evenly what the others leave, as in DataFusion's `FairSpillPool`. There they share all of it, so the scan below a
 //! full sort is refused its next batch; and among many of them a share is less than one batch, which nobody can spill. Here a quarter stays free for
 //! steps that cannot spill, and whoever holds little gets it while there is any. Nobody is made to give back: it spills when it next asks.
-//! A scan can neither spill nor do with less: it [waits](resize_in_turn) for others to end.
+//! A scan can neither spill nor do with less: it [waits](resize_when_free) for others to end.
 
 use std::fmt;
 use std::time::Duration;
@@ -19,7 +19,7 @@ const FREE_PART: usize = 4;
 /// One of so many parts is little.
 const LITTLE_PART: usize = 16;
 
-/// How long a scan waits for its turn.
+/// How long a scan waits at a time. There is no queue: whoever asks for less may come first.
 const PATIENCE: Duration = Duration::from_secs(20);
 /// The same while nobody gives anything back: those who hold it may be waiting for this scan.
 const STANDSTILL: Duration = Duration::from_secs(2);
@@ -78,7 +78,7 @@ impl Pool {
 
 /// Has a reservation of this pool hold so many bytes, once others have given them back. Fails at once where they are more than there is, else when
 /// [`PATIENCE`] or the time that is `left` would be over.
-pub(crate) async fn resize_in_turn(pool: &dyn MemoryPool, reservation: &MemoryReservation, bytes: usize, left: Duration) -> Result<()> {
+pub(crate) async fn resize_when_free(pool: &dyn MemoryPool, reservation: &MemoryReservation, bytes: usize, left: Duration) -> Result<()> {
     let Some(pool) = pool.downcast_ref::<Pool>().filter(|pool| bytes <= pool.bytes) else { return reservation.try_resize(bytes) };
     // The asker is to hear what was lacking, not that time is over.
     let end = Instant::now() + PATIENCE.min(left - left / 8);
@@ -176,14 +176,14 @@ mod tests {
         let [first, second, third] = steps(&pool, false);
         let left = 10 * PATIENCE;
         first.grow(900);
-        assert!(matches!(resize_in_turn(&*pool, &second, 1_001, left).now_or_never(), Some(Err(_))));
-        let mut waiting = Box::pin(resize_in_turn(&*pool, &second, 600, left));
+        assert!(matches!(resize_when_free(&*pool, &second, 1_001, left).now_or_never(), Some(Err(_))));
+        let mut waiting = Box::pin(resize_when_free(&*pool, &second, 600, left));
         for _ in 0..4 {
             assert!(futures::poll!(&mut waiting).is_pending());
             first.shrink(125);
         }
         assert!(waiting.await.is_ok());
-        assert!(resize_in_turn(&*pool, &third, 1, left).await.is_err());
+        assert!(resize_when_free(&*pool, &third, 1, left).await.is_err());
         assert_eq!(pool.reserved(), 1_000);
     }
 

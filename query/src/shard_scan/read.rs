@@ -26,7 +26,7 @@ use crate::engine::Shortcuts;
 use crate::error::Error;
 use crate::latest;
 use crate::memory::heap::Payer;
-use crate::memory::pool::resize_in_turn;
+use crate::memory::pool::resize_when_free;
 use crate::scope::{BATCH_ROWS, Scope};
 use crate::sweep::Wanted;
 use crate::table::Which;
@@ -88,9 +88,9 @@ impl Read {
         }))
     }
 
-    /// Has so many bytes counted for it, when it is its turn.
+    /// Has so many bytes counted for it, once they are free.
     async fn hold(&self, bytes: usize) -> Result<()> {
-        resize_in_turn(&*self.pool, &self.memory, bytes, self.scope.stop.left()).await.map_err(|e| self.scope.fail(e.into()))
+        resize_when_free(&*self.pool, &self.memory, bytes, self.scope.stop.left()).await.map_err(|e| self.scope.fail(e.into()))
     }
 
     /// Of how few rows a batch must be for another to be read with it: not where it may be all that is wanted.
@@ -202,7 +202,12 @@ impl Reading {
             let Some(pulling) = self.pull.take() else { break };
             let pulled = pulling.await.map_err(|e| DataFusionError::ExecutionJoin(Box::new(e)))?;
             let ready: usize = pulled.batches.iter().map(RecordBatch::get_array_memory_size).sum();
-            let counted = self.read.hold(self.held + ready).await;
+            let counted = match pulled.rest {
+                Rest::Failed(_) => Ok(()),
+                // While it waits it holds them, and they are not counted.
+                _ if ready <= 2 * PULLED_BYTES => self.read.hold(self.held + ready).await,
+                _ => self.read.memory.try_resize(self.held + ready).map_err(|e| self.read.scope.fail(e.into())),
+            };
             let failed = match pulled.rest {
                 _ if counted.is_err() => counted.err(),
                 Rest::End => None,
