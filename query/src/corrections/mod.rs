@@ -13,7 +13,7 @@
 //! | `whole_numbers`, `whole_sums` | `+`, `-`, `*` and `sum` of integers, which never wrap |
 //! | `decimals`, `one_nan`, `extremes`, `moving_sums` | floats: beside decimals, NaN, the greatest of a group, sums over a frame that moves |
 //! | `struct_extremes` | the least and the greatest of structs with a field that is NULL |
-//! | `ordered_once`, `lead_lag`, `null_keys` | an order that says a thing twice; `lead` and `lag` with `IGNORE NULLS`; `RANGE` where the order is NULL |
+//! | `ordered_once`, `other_rows`, `null_keys` | an order that says a thing twice; `lead` and `lag` with `IGNORE NULLS`; `RANGE` where the order is NULL |
 //! | `computed_keys` | an order by what it cannot reason about, which it refuses |
 //! | `distinct_texts`, `kept_texts` | memory that it takes for the texts of many groups and does not count |
 //! | `may_fail` | what may be an error, computed for rows that nobody asks for |
@@ -38,13 +38,13 @@ mod decimals;
 mod distinct_texts;
 mod extremes;
 mod far_times;
-mod lead_lag;
 mod lists;
 mod moving_sums;
 mod null_keys;
 mod one_nan;
 mod opaque;
 mod ordered_once;
+mod other_rows;
 mod patterns;
 mod plans;
 mod same_names;
@@ -78,7 +78,7 @@ pub(crate) fn register(session: &mut SessionState) {
     whole_sums::register(session);
     extremes::register(session);
     distinct_texts::register(session);
-    lead_lag::register(session);
+    other_rows::register(session);
 }
 
 /// DataFusion's rules that agree on types, and ours before and after them.

@@ -5,12 +5,13 @@
 //! filter lets nothing through. [`stoppable`] has joins take part in cooperative scheduling, and puts a [`Checked`]
 //! around their filters, which asks before every evaluation. A filter that keeps its thread for long hands the other
 //! tasks of that thread to another one, so that queries beside it go on. [`stoppable_frames`] does the same for aggregates over windows.
-//! [`planning`] asks before each rule.
+//! [`stoppable_values`] for other window functions. [`planning`] asks before each rule.
 //!
 //! Not stopped before it is done: one call of one function on one batch.
 
 mod frames;
 pub(crate) mod planning;
+mod values;
 
 use std::cell::Cell;
 use std::fmt;
@@ -38,6 +39,7 @@ use crate::error::Error;
 use crate::memory::heap::{self, Payer};
 
 pub(crate) use self::frames::{may_filter_by_texts, stoppable_frames};
+pub(crate) use self::values::stoppable_values;
 
 /// How long a filter may keep a thread before the thread's other tasks go elsewhere.
 const THREAD_HELD: Duration = Duration::from_millis(10);

@@ -24,7 +24,7 @@ use datafusion::physical_plan::{ExecutionPlan, ExecutionPlanProperties, InputOrd
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 
-use super::bytes::{Bytes, bytes_held, is_copied, is_shared};
+use super::bytes::{Bytes, bytes_held, is_copied};
 use super::groups::Kept;
 use super::texts::{Aside, PutBack, SetAside};
 use super::watched::{Run, Watch, mapped, sliced, watched, with_inputs};
@@ -96,14 +96,13 @@ impl Large {
     fn of_all(functions: &[Arc<dyn WindowExpr>]) -> Result<Vec<Large>> {
         let mut large = Vec::new();
         for function in functions {
-            let (given, frame, collecting) = (function.field()?, function.get_window_frame(), collecting(function));
-            let repeated = match collecting {
-                Some(_) => Vec::new(),
-                None => default_of_shift(function).unwrap_or_else(|| function.expressions()),
-            };
-            // One value for a whole partition is shared by its rows, where a type lets it be.
-            let is_one = aggregate(function).is_some() && frame.start_bound.is_unbounded() && frame.end_bound.is_unbounded();
-            if is_copied(given.data_type()) || (is_shared(given.data_type()) && !is_one && !repeated.is_empty()) {
+            let (given, collecting) = (function.field()?, collecting(function));
+            // Texts that rows share are copied one by one, by functions that ask meanwhile (`stop`).
+            if is_copied(given.data_type()) {
+                let repeated = match collecting {
+                    Some(_) => Vec::new(),
+                    None => default_of_shift(function).unwrap_or_else(|| function.expressions()),
+                };
                 large.push(Large {
                     arguments: function.expressions(),
                     repeated,

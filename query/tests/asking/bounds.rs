@@ -520,7 +520,7 @@ async fn a_large_value_beside_many_rows_takes_little_memory() {
             .to_owned(),
         joined(""),
         joined("ORDER BY device_id"),
-        format!("SELECT sum(length(x)) FROM (SELECT lead(value::text, 9999, '{long}') OVER (ORDER BY value) AS x FROM {many})"),
+        format!("SELECT sum(length(x)) FROM (SELECT lead(chr(65 + value % 2), 9999, '{long}') OVER (ORDER BY value) AS x FROM {many})"),
         "SELECT max(length(x)) FROM (SELECT max(repeat('x', CASE WHEN value = 1 THEN 10000 ELSE 1 END)) OVER () AS x FROM generate_series(1, 300000))"
             .to_owned(),
     ] {
@@ -543,6 +543,18 @@ async fn a_large_value_beside_many_rows_takes_little_memory() {
         ("SELECT v, array_agg(v) OVER (ORDER BY time) AS x FROM phone ORDER BY v", "v,x\n1.0,[1.0]\n2.0,\"[1.0, 2.0]\"\n"),
     ] {
         assert_eq!(node.ask(sql).await, answer, "{sql}");
+    }
+    node.cluster.shutdown().await;
+}
+
+/// As many copies of the longest would be 800 MB.
+#[tokio::test(flavor = "multi_thread")]
+async fn one_long_text_among_short_ones_costs_a_window_little() {
+    let node = Node::with(|o| o.memory_bytes = 64 << 20).await;
+    let texts = "(SELECT value, repeat('x', CASE WHEN value = 7 THEN 40000 ELSE 2 END)::text AS s FROM generate_series(1, 20000))";
+    for (function, bytes) in [("first_value(s) OVER ()", 40_000), ("lag(s) IGNORE NULLS OVER (ORDER BY value)", 79_996)] {
+        let sql = format!("SELECT sum(octet_length(x)) AS n FROM (SELECT {function} AS x FROM {texts})");
+        assert_eq!(node.ask(&sql).await, format!("n\n{bytes}\n"), "{function}");
     }
     node.cluster.shutdown().await;
 }

@@ -1,6 +1,6 @@
-//! `lead` and `lag` with `IGNORE NULLS`, from all rows of a partition at once.
+//! Window functions that give the value of another row: they can be stopped, whatever they copy.
 //!
-//! DataFusion can also do with the few rows between; it then loses values where the next ones are NULL (`WindowShiftEvaluator::evaluate`).
+//! `lead` and `lag` with `IGNORE NULLS` get all rows of a partition at once. DataFusion can also do with the few rows between; it then loses values where the next ones are NULL (`WindowShiftEvaluator::evaluate`).
 
 use std::sync::Arc;
 
@@ -13,18 +13,20 @@ use datafusion::logical_expr::function::{ExpressionArgs, PartitionEvaluatorArgs,
 use datafusion::logical_expr::{Documentation, PartitionEvaluator, ReversedUDWF, Signature, WindowUDF, WindowUDFImpl};
 use datafusion::physical_plan::PhysicalExpr;
 
+use crate::stop::stoppable_values;
+
 /// Takes the place of DataFusion's functions in a session.
 pub(crate) fn register(session: &mut SessionState) {
-    for name in ["lead", "lag"] {
+    for name in ["lead", "lag", "first_value", "last_value", "nth_value"] {
         let inner = session.udwf(name).expect("DataFusion has this function");
-        session.register_udwf(Arc::new(WindowUDF::new_from_impl(Shift(inner)))).expect("a session takes functions");
+        session.register_udwf(Arc::new(WindowUDF::new_from_impl(OfOtherRow(inner)))).expect("a session takes functions");
     }
 }
 
 #[derive(Debug, PartialEq, Eq, Hash)]
-struct Shift(Arc<WindowUDF>);
+struct OfOtherRow(Arc<WindowUDF>);
 
-impl WindowUDFImpl for Shift {
+impl WindowUDFImpl for OfOtherRow {
     fn name(&self) -> &str {
         self.0.name()
     }
@@ -38,9 +40,9 @@ impl WindowUDFImpl for Shift {
     }
 
     fn partition_evaluator(&self, args: PartitionEvaluatorArgs) -> Result<Box<dyn PartitionEvaluator>> {
-        let ignores_nulls = args.ignore_nulls();
+        let skips = args.ignore_nulls() && matches!(self.name(), "lead" | "lag");
         let inner = self.0.inner().partition_evaluator(args)?;
-        Ok(if ignores_nulls { Box::new(AtOnce(inner)) } else { inner })
+        Ok(if skips { Box::new(AtOnce(inner)) } else { stoppable_values(inner) })
     }
 
     fn field(&self, args: WindowUDFFieldArgs) -> Result<FieldRef> {
@@ -53,7 +55,7 @@ impl WindowUDFImpl for Shift {
 
     fn reverse_expr(&self) -> ReversedUDWF {
         match self.0.inner().reverse_expr() {
-            ReversedUDWF::Reversed(inner) => ReversedUDWF::Reversed(Arc::new(WindowUDF::new_from_impl(Shift(inner)))),
+            ReversedUDWF::Reversed(inner) => ReversedUDWF::Reversed(Arc::new(WindowUDF::new_from_impl(OfOtherRow(inner)))),
             other => other,
         }
     }
