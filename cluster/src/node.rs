@@ -154,8 +154,21 @@ impl Cluster {
 
     /// Says whether shards may be placed on a node; a draining one gives away those that it has.
     pub async fn set_node_state(&self, node: NodeId, state: NodeState) -> Result<()> {
-        match self.metadata.decide(Command::SetNodeState { node, state }).await? {
+        match self.metadata.decide(Command::SetNodeState { node, state, beside: None }).await? {
             Decided::Outdated => Err(Error::Outdated { what: format!("node {node} is not known") }),
+            other => other.expect_done("", None),
+        }
+    }
+
+    /// The nodes that give their shards away.
+    pub fn draining(&self) -> Vec<NodeId> {
+        self.metadata.state().draining().collect()
+    }
+
+    /// Has a node give its shards away, if no others do than those `beside` it: whoever found that enough are left has counted on all the rest.
+    pub async fn drain(&self, node: NodeId, beside: Vec<NodeId>) -> Result<()> {
+        match self.metadata.decide(Command::SetNodeState { node, state: NodeState::Draining, beside: Some(beside) }).await? {
+            Decided::Outdated => Err(Error::Outdated { what: format!("another node drains by now, or node {node} is not known") }),
             other => other.expect_done("", None),
         }
     }

@@ -155,7 +155,7 @@ impl Cluster {
             } else {
                 continue;
             };
-            self.metadata.decide(Command::SetNodeState { node, state }).await?;
+            self.metadata.decide(Command::SetNodeState { node, state, beside: None }).await?;
             are_decided = true;
         }
         if are_decided {

@@ -173,12 +173,19 @@ struct Drain {
 async fn drain(State(cluster): State<Arc<Cluster>>, Extension(id): Extension<RequestId>, request: Request) -> Response {
     let drained = async {
         let asked: Drain = read(request).await?;
-        if !asked.stop {
-            status_of_cluster(&cluster).await.may_drain(&asked.node).map_err(Refused::wrong)?;
+        if asked.stop {
+            return Ok(cluster.set_node_state(node_named(&cluster, &asked.node)?, NodeState::Active).await?);
         }
-        let state = if asked.stop { NodeState::Active } else { NodeState::Draining };
-        cluster.set_node_state(node_named(&cluster, &asked.node)?, state).await?;
-        Ok::<_, Refused>(())
+        loop {
+            let beside = cluster.draining();
+            status_of_cluster(&cluster).await.may_drain(&asked.node).map_err(Refused::wrong)?;
+            let drained = cluster.drain(node_named(&cluster, &asked.node)?, beside.clone()).await;
+            // Where another was quicker, it is counted again without that one.
+            let is_outdated = matches!(drained, Err(cluster::Error::Outdated { .. }));
+            if !is_outdated || cluster.refresh().await.is_err() || cluster.draining().iter().all(|node| beside.contains(node)) {
+                return drained.map_err(Refused::from);
+            }
+        }
     };
     match drained.await {
         Ok(()) => StatusCode::ACCEPTED.into_response(),

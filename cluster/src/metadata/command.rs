@@ -41,7 +41,13 @@ pub(crate) enum Command {
     /// A node has started: it is new, or has other addresses now.
     Register(NodeInfo),
     /// Whether shards may be placed on a node.
-    SetNodeState { node: NodeId, state: NodeState },
+    SetNodeState {
+        node: NodeId,
+        state: NodeState,
+        /// Only if no other nodes drain than these, of which the asker knew.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        beside: Option<Vec<NodeId>>,
+    },
     /// A node is gone for ever, an operator says.
     GiveUp { node: NodeId },
     /// Where a shard's replicas should be, if they should still be where the asker thought.

@@ -130,6 +130,11 @@ impl State {
         self.nodes.get(&node).is_some_and(|node| node.given_up)
     }
 
+    /// The nodes that give their shards away.
+    pub(crate) fn draining(&self) -> impl Iterator<Item = NodeId> {
+        self.nodes.values().filter(|node| node.state == NodeState::Draining).map(|node| node.id)
+    }
+
     /// Decides one command.
     pub(crate) fn apply(&mut self, command: &Command) -> Decided {
         match command {
@@ -145,7 +150,12 @@ impl State {
                 Decided::Done
             }
             Command::Register(node) => self.register(node),
-            Command::SetNodeState { node, state } => match Arc::make_mut(&mut self.nodes).get_mut(node) {
+            Command::SetNodeState { node, beside: Some(beside), .. }
+                if self.draining().any(|other| other != *node && !beside.contains(&other)) =>
+            {
+                Decided::Outdated
+            }
+            Command::SetNodeState { node, state, .. } => match Arc::make_mut(&mut self.nodes).get_mut(node) {
                 Some(known) if known.given_up => Decided::Outdated,
                 Some(known) => {
                     known.state = *state;

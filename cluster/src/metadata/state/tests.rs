@@ -233,6 +233,21 @@ fn a_state_saved_before_there_were_tokens_is_read() {
 }
 
 #[test]
+fn of_two_drains_that_know_nothing_of_each_other_the_second_is_outdated() {
+    let mut state = State::default();
+    for id in 1..=2 {
+        state.apply(&Command::Register(NodeInfo::numbered(id)));
+    }
+    let mut drain =
+        |node, beside: &[NodeId]| state.apply(&Command::SetNodeState { node, state: NodeState::Draining, beside: Some(beside.to_vec()) });
+    let [a, b] = [NodeId(1), NodeId(2)];
+    assert_eq!(
+        [drain(a, &[]), drain(a, &[]), drain(b, &[]), drain(b, &[a])],
+        [Decided::Done, Decided::Done, Decided::Outdated, Decided::Done]
+    );
+}
+
+#[test]
 fn who_was_given_up_takes_nobodys_place() {
     let node = |id, name: &str| NodeInfo { name: name.to_owned(), ..NodeInfo::numbered(id) };
     let mut state = State::default();
