@@ -170,8 +170,9 @@ pub enum Error {
     },
     /// The rows of a shard that is split off are still in a replica of the other half.
     #[error(
-        "node {node} has the rows of shard {shard} in its replica of shard {parent}, from which they are being split off. Nothing is given up: \
-         recover shard {parent} first where it is lost too; then, if shard {shard} has no leader after a moment, try again"
+        "node {node} has rows of shard {shard} in its replica of shard {parent}, from which they are split off. Nothing is given up: recover shard \
+         {parent} first where it is lost too; then, if shard {shard} has no leader after a moment, try again. If that node was away for the whole \
+         split, these rows go when shard {parent} is recovered: save what you need of its folder shards/{parent} before"
     )]
     NotFounded {
         /// The new shard.

@@ -23,6 +23,7 @@ use crate::metadata::{self, State};
 use crate::node::Cluster;
 use crate::nodes::{NodeInfo, NodeState};
 use crate::peer::Lane;
+use crate::recover::is_superseded;
 use crate::replica::Replica;
 use crate::split::must_stay;
 use crate::{Error, Result};
@@ -186,7 +187,7 @@ impl Cluster {
         if let Some(&new) = should.iter().find(|node| !known.contains(&node.0)) {
             let Some(info) = state.nodes.get(&new) else { return Ok(()) };
             // It must have opened its replica: the membership carries the replica's own number.
-            let Some(replica) = self.replica_at(group, new).await else { return Ok(()) };
+            let Some(replica) = self.replica_to_take_in(group, info, metrics.current_term).await? else { return Ok(()) };
             let member = Member { name: info.name.clone(), replica, rpc: info.rpc.clone() };
             tracing::info!(%group, node = info.name, "a new member learns the log");
             raft.add_learner(new.0, member, false).await.map_err(|e| failed("a learner", e.to_string()))?;
@@ -246,6 +247,18 @@ impl Cluster {
             (leading.replica.is_some() && leading.has.is_none_or(|has| has.whole >= Some(newest))).then_some(id)
         });
         futures::future::join_all(asked).await.into_iter().flatten().collect()
+    }
+
+    /// The same as [`replica_at`](Cluster::replica_at) for a group that is led in this term; an error where that replica first has to begin anew.
+    async fn replica_to_take_in(&self, group: GroupId, node: &NodeInfo, term: u64) -> Result<Option<model::ReplicaId>> {
+        let GroupId::Shard(shard) = group else { return Ok(self.replica_at(group, node.id).await) };
+        let Some(there) = self.leading_at(shard, node.id).await else { return Ok(None) };
+        if there.last.is_some_and(|(last, _)| is_superseded(last, term)) {
+            let why =
+                "its replica is from before the shard was recovered; if it does not begin anew by itself, move the shard to another node";
+            return Err(Error::PeerFailed { node: node.name.clone(), why: why.to_owned() });
+        }
+        Ok(there.replica)
     }
 
     /// The number of a node's replica, once it is open there.

@@ -97,6 +97,11 @@ impl Moves {
         changes.take_while(|line| line.state != MoveState::Done).flat_map(|line| line.from.iter().copied())
     }
 
+    /// Grows with every line, and stays so when that is forgotten.
+    pub(crate) fn count(&self) -> u64 {
+        self.next
+    }
+
     /// The last line of a shard, if it has one.
     pub(crate) fn last(&self, shard: ShardId) -> Option<u64> {
         self.lines.iter().rev().find(|line| line.shard == shard).map(|line| line.id)

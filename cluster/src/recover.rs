@@ -5,14 +5,15 @@
 //! begins empty. Then it is replicated anew, like any shard that has too few replicas. What was given up can never come
 //! back: its nodes are marked as gone, and a node that is gone is not heard by any group (`peer/raft.rs`). So nothing is given up
 //! while a node that may have a replica is there and does not say what it has: it may have just started, and still be opening it.
-//! Nor does a shard that is split off begin empty while its rows are still in a replica of the other half.
+//! Nor does a shard that is split off begin empty while a replica of the other half may still found it.
 //!
 //! ```text
-//! POST /peer/v1/shards/N/recover   -> JSON Held: to the one node whose replica goes on, or begins
+//! POST /peer/v1/shards/N/recover   the newest term known -> JSON Held: to the one node whose replica goes on, or begins
 //! ```
 //!
-//! A replica is made to go on by a message as if from a leader of the next term, which appends a membership of this replica
-//! alone: from then on it is the only voter, elects itself, and commits what it has. Each step may be done twice.
+//! A replica is made to go on by a message as if from a leader of a much later term, which appends a membership of this replica
+//! alone: from then on it is the only voter, elects itself, and commits what it has. Each step may be done twice. By that term a replica from
+//! before is known, wherever one is left: it is never taken in, and begins anew where the shard comes to its node again ([`is_superseded`]).
 //!
 //! All this is decided by the metadata group. Where its own majority is gone too, it is made to go on first, by a message of the same
 //! kind (`metadata/recover.rs`).
@@ -50,6 +51,8 @@ const TRY_AGAIN: Duration = Duration::from_millis(100);
 /// at once.
 const ASK_TIMEOUT: Duration = Duration::from_secs(5);
 const ASK_TIMES: usize = 3;
+/// A shard that is recovered goes on at a multiple of this term. Elections never get so far: one a second would take 30 years.
+const GENERATION_TERMS: u64 = 1_000_000_000;
 
 /// What giving up a shard's lost replicas has cost, as far as anybody can still know.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,7 +63,7 @@ pub struct Recovered {
     pub hash_start: u64,
     /// and the last.
     pub hash_last: u64,
-    /// The nodes whose replicas were given up.
+    /// The nodes that are given up for it.
     pub lost: Vec<String>,
     /// The node whose replica goes on, or begins empty.
     pub node: String,
@@ -106,9 +109,11 @@ impl Cluster {
         if choice.can_decide {
             return Err(Error::NotLost { what: GroupId::Shard(shard).name(), left: choice.left.len(), of: choice.voters.len() });
         }
-        let lost: BTreeSet<NodeId> = choice.voters.iter().filter(|node| !choice.left.contains(node)).copied().collect();
+        // A replica that was away knows the members of then: those of now are where the shard is placed.
+        let lost: BTreeSet<NodeId> = choice.voters.iter().chain(&placed).filter(|node| !answers.contains_key(node)).copied().collect();
+        let goes_on = furthest(&answers, &choice);
         let name = |id: &NodeId| state.nodes.get(id).map_or_else(|| id.to_string(), |node| node.name.clone());
-        if let (Some((node, parent)), None) = (founds, choice.goes_on) {
+        if let (Some((node, parent)), None) = (founds, goes_on) {
             return Err(Error::NotFounded { shard, parent, node: name(&node) });
         }
         let silent = state.nodes.values().filter(|node| !node.given_up && !answers.contains_key(&node.id)).map(|node| node.id);
@@ -120,7 +125,7 @@ impl Cluster {
                 "it is there and has yet to say what it has of the shard: nothing is given up; try again, or stop it if it never does";
             return Err(Error::PeerFailed { node: name(&node), why: why.to_owned() });
         }
-        let node = match choice.goes_on {
+        let node = match goes_on {
             Some(node) => node,
             None => {
                 let stopped = answers.iter().find_map(|(node, answer)| Some((*node, answer.stopped.clone()?)));
@@ -137,7 +142,10 @@ impl Cluster {
         if splitting.is_none() && placement.replicas != [node] {
             self.place(shard, placement.replicas.clone(), vec![node]).await.map_err(metadata_first)?;
         }
-        let held = self.go_on_at(shard, node).await?;
+        // Nobody in reach may know that it was recovered before. But a replica of then is only left behind by a move, and these are counted.
+        let earlier = Term(self.metadata.state().moves.count().saturating_mul(GENERATION_TERMS));
+        let newest = answers.values().map(|answer| answer.term).fold(earlier, Term::max);
+        let held = self.go_on_at(shard, node, newest).await?;
         self.led_by(shard, Some(node));
         Ok(Recovered {
             shard: shard.0,
@@ -145,7 +153,7 @@ impl Cluster {
             hash_last,
             lost: lost.iter().map(name).collect(),
             node: name(&node),
-            held: held.filter(|_| choice.goes_on.is_some()),
+            held: held.filter(|_| goes_on.is_some()),
         })
     }
 
@@ -181,14 +189,14 @@ impl Cluster {
         may.min_by_key(|node| (placed != [*node], holds(*node), *node))
     }
 
-    async fn go_on_at(&self, shard: ShardId, node: NodeId) -> Result<Option<Held>> {
+    async fn go_on_at(&self, shard: ShardId, node: NodeId, newest: Term) -> Result<Option<Held>> {
         let deadline = tokio::time::Instant::now() + PATIENCE;
         loop {
             let answer = match &self.peers {
                 Some(peers) if node != self.node_id() => {
-                    peers.call(node, Lane::Asks, &format!("/peer/v1/shards/{shard}/recover"), Bytes::new()).await
+                    peers.call(node, Lane::Asks, &format!("/peer/v1/shards/{shard}/recover"), newest.0.to_string()).await
                 }
-                _ => self.recover_for_peer(shard).await,
+                _ => self.recover_for_peer(shard, newest).await,
             };
             match answer {
                 Ok(held) => {
@@ -203,13 +211,13 @@ impl Cluster {
         }
     }
 
-    /// Makes this node's replica the only one of its shard.
-    pub(crate) async fn recover_for_peer(&self, shard: ShardId) -> Result<Bytes> {
+    /// Makes this node's replica the only one of its shard, of which no replica has a later term than `newest`.
+    pub(crate) async fn recover_for_peer(&self, shard: ShardId, newest: Term) -> Result<Bytes> {
         let slot = self.residents.served(shard)?;
         let replica = slot.replica()?;
         let me = &self.shared.me;
         let member = Member { name: me.name.clone(), replica: replica.store().replica(), rpc: me.rpc.clone() };
-        let held = replica.go_on_alone(member).await?;
+        let held = replica.go_on_alone(member, newest).await?;
         // Files that nobody has any more are written anew now and not at the next look, which may be a while away.
         if replica.read().await.is_ok() && replica.store().stats().behind > 0 {
             let upkeep = slot.running()?.upkeep.clone();
@@ -273,12 +281,25 @@ pub(crate) fn choose(answers: &BTreeMap<NodeId, Leading>, placed: &[NodeId]) -> 
     Choice { voters, left, can_decide, goes_on }
 }
 
+/// The replica of a shard with the most of the log, also one that does not vote: it has all that was committed of what the others have.
+fn furthest(answers: &BTreeMap<NodeId, Leading>, choice: &Choice) -> Option<NodeId> {
+    let with_log = answers.iter().filter(|(_, answer)| answer.last.is_some());
+    with_log.max_by_key(|(node, answer)| (answer.last, choice.goes_on == Some(**node))).map(|(node, _)| *node)
+}
+
+/// Whether a log that ends in the term `last` is from before its shard was recovered, which is led in the term `led`. It may have applied what
+/// was lost then: no entry of the shard follows on it.
+pub(crate) fn is_superseded(last: u64, led: u64) -> bool {
+    last / GENERATION_TERMS < led / GENERATION_TERMS
+}
+
 /// Makes a member its group's only voter, whatever the others were. `tell` brings it the membership that it is given, as if from the
-/// leader of the next term; it leads when this returns.
+/// leader of the next term, or of that of `least` where it is later; it leads when this returns.
 pub(crate) async fn go_on_alone<SM, F>(
     raft: &Raft<Types, SM>,
     log: &Log,
     me: Member,
+    least: Term,
     tell: impl FnOnce(Vote, Membership) -> F,
 ) -> Result<()>
 where
@@ -289,7 +310,7 @@ where
     let failed = |why: String| Error::Stopped { what: log.name().to_owned(), why };
     raft.runtime_config().elect(true);
     if !(raft.voter_ids().eq([id]) && log.is_named(&group::membership(raft))) {
-        let term = raft.metrics().borrow_watched().current_term + 1;
+        let term = least.0.max(raft.metrics().borrow_watched().current_term + 1);
         let alone = Membership::new(vec![BTreeSet::from([id])], BTreeMap::from([(id, me)])).map_err(|e| failed(e.to_string()))?;
         tell(Vote::new_committed(term, NOBODY), alone.clone()).await?;
         // A snapshot brings it past the log. Nobody can have changed it again: it does not lead yet.
@@ -301,7 +322,7 @@ where
 
 impl Replica {
     /// Makes this replica its group's only voter; returns how far its log reached, if it had one.
-    async fn go_on_alone(&self, member: Member) -> Result<Option<Held>> {
+    async fn go_on_alone(&self, member: Member, newest: Term) -> Result<Option<Held>> {
         self.refuse_if_stopped()?;
         let raft = self.raft();
         let last = self.log().last();
@@ -316,7 +337,8 @@ impl Replica {
             let told = group::tell_membership(raft, vote, last, id, alone).await;
             told.map_err(|why| Error::Stopped { what: self.name().to_owned(), why })
         };
-        go_on_alone(raft, self.log(), member, tell).await?;
+        let generation = newest.max(self.term()).0 / GENERATION_TERMS + 1;
+        go_on_alone(raft, self.log(), member, Term(generation * GENERATION_TERMS), tell).await?;
         Ok(held)
     }
 }
@@ -364,6 +386,19 @@ mod tests {
         let unnamed = Leading { is_named: false, ..one };
         let stuck = of(&[(2, unnamed.clone()), (3, unnamed)]);
         assert_eq!((stuck.left, stuck.can_decide), (ids(&[2, 3]), false));
+    }
+
+    #[test]
+    fn one_that_only_learns_goes_on_where_it_has_more_than_those_who_vote() {
+        let of = |voter, learner| {
+            let answers = BTreeMap::from([(NodeId(1), answer(voter, &[1, 2, 3])), (NodeId(4), answer(learner, &[1, 2, 3]))]);
+            furthest(&answers, &choose(&answers, &[])).map(|node| node.0)
+        };
+        let (less, more) = (Some((2, 9)), Some((3, 7)));
+        assert_eq!(
+            [of(less, more), of(None, less), of(more, less), of(less, less), of(None, None)],
+            [Some(4), Some(4), Some(1), Some(1), None]
+        );
     }
 
     #[test]

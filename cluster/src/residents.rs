@@ -15,7 +15,9 @@ use storage::Shard;
 
 use crate::group::GroupId;
 use crate::metadata::Placement;
+use crate::moves::MoveKind;
 use crate::node::Cluster;
+use crate::recover::is_superseded;
 use crate::replica::Replica;
 use crate::upkeep::Upkeep;
 use crate::{Error, Result, departed};
@@ -201,7 +203,7 @@ impl Cluster {
         for slot in self.residents.all() {
             // A part that was split off begins with what is here, on this node at least. One that could not be opened founds nothing.
             let split_off = slot.served.as_ref().ok().and_then(|served| served.replica.store().split_off());
-            if split_off.is_some_and(|split| self.residents.get(split.child).is_none()) || !self.has_moved(slot.shard).await {
+            if split_off.is_some_and(|split| self.residents.get(split.child).is_none()) || !self.has_moved(&slot).await {
                 continue;
             }
             tracing::info!(shard = %slot.shard, "this shard has left the node");
@@ -243,7 +245,7 @@ impl Cluster {
         }
         // It acknowledges nothing any more. If it was taken in again just before that, others may count on what it has: then it
         // is opened again.
-        if self.refresh().await.is_err() || !self.has_moved(shard).await {
+        if self.refresh().await.is_err() || !self.has_moved(slot).await {
             tracing::info!(%shard, "this shard may have come back to the node meanwhile: what it kept stays");
             return false;
         }
@@ -256,12 +258,14 @@ impl Cluster {
     }
 
     /// Whether the shard has its place elsewhere, and those who have it now say that this node is no member, for good. Its own
-    /// log may not have heard of it.
-    async fn has_moved(&self, shard: ShardId) -> bool {
-        let state = self.metadata.state().clone();
+    /// log may not have heard of it. The same where the shard is on its way here, and has been recovered without what this replica has.
+    async fn has_moved(&self, slot: &Slot) -> bool {
+        let (shard, state) = (slot.shard, self.metadata.state().clone());
         let me = self.node_id();
         let Some(placement) = state.placements.get(&shard) else { return false };
-        if placement.replicas.contains(&me) {
+        let is_placed = placement.replicas.contains(&me);
+        let last = slot.served.as_ref().ok().and_then(|served| served.replica.log().last()).map(|last| last.leader_id.term);
+        if is_placed && (last.is_none() || state.moves.running(MoveKind::Move, shard).is_none()) {
             return false;
         }
         let term = self.takes_part(shard).map(|replica| replica.term());
@@ -269,7 +273,8 @@ impl Cluster {
             let Some(leading) = self.leading_at(shard, node).await else { continue };
             // One that was cut off leads an older term and has not heard who its members are.
             if leading.leader == Some(node) && Some(leading.term) >= term {
-                return !leading.voters.is_empty() && !leading.voters.contains(&me) && !leading.members.contains(&me);
+                let is_stranger = !leading.voters.is_empty() && !leading.voters.contains(&me) && !leading.members.contains(&me);
+                return is_stranger && (!is_placed || last.is_some_and(|last| is_superseded(last, leading.term.0)));
             }
         }
         false

@@ -179,7 +179,7 @@ impl Metadata {
                 false => Err(failed(format!("its group still goes on: {}", answer.vote))),
             }
         };
-        go_on_alone(raft, log, member, tell).await?;
+        go_on_alone(raft, log, member, Term::default(), tell).await?;
         Ok(next.saturating_sub(1))
     }
 

@@ -235,7 +235,11 @@ async fn route(switchboard: &Arc<Switchboard>, asker: Asker, request: Request<In
                 ("compact", []) => done(cluster.upkeep_for_peer(shard, Chore::Compact, &read(asker, body).await?).await?),
                 ("fetch", []) => done(cluster.fetch_for_peer(shard, asker.node, &read(asker, body).await?).await?),
                 ("snapshot", []) => done(cluster.snapshot_for_peer(shard).await?),
-                ("recover", []) => done(cluster.recover_for_peer(shard).await?),
+                ("recover", []) => {
+                    // An older program says no term.
+                    let newest = serde_json::from_slice(&read(asker, body).await?).unwrap_or_default();
+                    done(cluster.recover_for_peer(shard, newest).await?)
+                }
                 ("leader", []) => json(&cluster.leading(shard).await?),
                 ("file", []) => {
                     let path = read(asker, body).await?;

@@ -353,6 +353,82 @@ async fn a_split_that_was_only_asked_for_takes_place_when_its_shard_goes_on() {
     assert_eq!(world.rows(&table).await, rows);
 }
 
+/// The hosts of a shard's replicas, and the others.
+fn holders_and_others(world: &World, shard: ShardId) -> (Vec<usize>, Vec<usize>) {
+    let replicas = world.node(0).replicas(shard);
+    (0..world.hosts.len()).partition(|i| replicas.contains(&world.node(*i).node_id()))
+}
+
+/// Moves a shard to these hosts, and returns when it is there.
+async fn move_to(world: &World, asker: usize, shard: ShardId, to: Vec<model::NodeId>) {
+    let node = world.node(asker);
+    wait("the shard's new place", || async { node.place(shard, node.replicas(shard), to.clone()).await.ok() }).await;
+    wait("the end of the move", || async { node.moves().iter().all(|line| line.state != cluster::MoveState::Running).then_some(()) }).await;
+}
+
+/// The replica that is left was away during a move: it knows nothing of the member that came, and has less than the one that went.
+#[tokio::test(flavor = "multi_thread")]
+async fn nothing_from_before_a_shard_was_recovered_comes_back_into_it() {
+    let mut world = World::new(&["storage"; 7], 1);
+    world.start(&[0, 1, 2, 3, 4, 5, 6], Some(7)).await;
+    let (table, shard, mut rows) = (world.table().await, ShardId(0), Rows::new());
+    let ids: Vec<_> = (0..7).map(|i| world.node(i).node_id()).collect();
+    let (holders, others) = holders_and_others(&world, shard);
+    let ([went, stays, left], [came, asker]) = ([holders[0], holders[1], holders[2]], [others[0], others[1]]);
+    write(world.node(asker), &table, 0, 0..40, &mut rows).await;
+    has_all(world.node(left), &table, &rows).await;
+    world.kill(left);
+    let mut then_lost = rows.clone();
+    write(world.node(asker), &table, 1, 0..40, &mut then_lost).await;
+    has_all(world.node(went), &table, &then_lost).await;
+    let of_then = world.hosts[went].disk.kill();
+    move_to(&world, asker, shard, vec![ids[stays], ids[came], ids[left]]).await;
+    let keeps = || world.hosts[went].disk.files().iter().any(|(path, _)| path.starts_with("/data/shards/0"));
+    wait("the one that went to keep nothing", || async { (!keeps()).then_some(()) }).await;
+    world.kill(stays);
+    world.kill(came);
+    world.start(&[left], None).await;
+    let node = world.node(asker).clone();
+    let recovered = wait("the shard to be recovered", || async { node.recover(shard).await.ok() }).await;
+    assert_eq!(recovered.node, world.hosts[left].name);
+    assert_eq!([went, stays, came].map(|i| node.node(ids[i]).unwrap().given_up), [false, true, true]);
+    write(&node, &table, 2, 0..40, &mut rows).await;
+    let votes_without =
+        |voters: std::collections::BTreeSet<_>| (!voters.contains(&ids[stays]) && !voters.contains(&ids[came])).then_some(());
+    wait("the metadata to do without the lost ones", || async { votes_without(node.metadata_voters().await.ok()?) }).await;
+    // As if it had been down since before it could let go of its replica.
+    world.kill(went);
+    wait("the shard's new place", || async { node.place(shard, node.replicas(shard), vec![ids[left], ids[went]]).await.ok() }).await;
+    world.hosts[went].disk = of_then;
+    world.start(&[went], None).await;
+    write(&node, &table, 3, 0..40, &mut rows).await;
+    has_all(world.node(went), &table, &rows).await;
+    assert_eq!(world.rows(&table).await, rows);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_that_has_all_and_does_not_vote_yet_goes_on() {
+    let mut world = World::new(&["storage"; 5], 1);
+    world.replicas = Some(2);
+    world.start(&[0, 1, 2, 3, 4], Some(5)).await;
+    let (table, shard, mut rows) = (world.table().await, ShardId(0), Rows::new());
+    write(world.node(0), &table, 0, 0..40, &mut rows).await;
+    let ((holders, others), leader) = (holders_and_others(&world, shard), world.leader(shard).await);
+    let (node, away) = (world.node(others[0]).clone(), others[1]);
+    // Nobody new votes before all who are new have learned.
+    let to = [leader, others[0], away].map(|i| world.node(i).node_id());
+    world.kill(away);
+    wait("the shard's new place", || async { node.place(shard, node.replicas(shard), to.to_vec()).await.ok() }).await;
+    let applied = world.node(leader).shard_status()[0].applied;
+    wait("it to learn the log", || async { node.shard_status().first().is_some_and(|status| status.applied >= applied).then_some(()) })
+        .await;
+    holders.iter().for_each(|i| world.kill(*i));
+    world.start(&[away], None).await;
+    let recovered = wait("the shard to be recovered", || async { node.recover(shard).await.ok() }).await;
+    assert!(recovered.held.is_some(), "{recovered:?}");
+    assert_eq!(world.rows(&table).await, rows);
+}
+
 /// Pods of a stateful set come back under their names, on new disks.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_node_does_not_seem_to_lead_what_the_one_of_its_name_led() {

@@ -410,7 +410,7 @@ fn told_of_metadata(recovered: &RecoveredMetadata, asked: Option<&str>) -> Strin
 fn told(recovered: &Recovered) -> String {
     let Recovered { shard, hash_start, hash_last, lost, node, held } = recovered;
     let range = format!("routing hashes {hash_start:016x} to {hash_last:016x}");
-    let lost = lost.join(", ");
+    let lost = if lost.is_empty() { "no node".to_owned() } else { lost.join(", ") };
     match held {
         None => format!("shard {shard}: given up on {lost}\nlost: every row of {range}\nit begins empty on {node}"),
         Some(held) => {
