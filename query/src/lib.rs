@@ -29,6 +29,7 @@
 //! | `corrections` | where DataFusion gives another answer than SQL |
 //! | `system_tables` | `system.shards`, `system.queries`, … |
 //! | `plan_cache` | plans of questions about one device, ready made |
+//! | `unchanged` | how a value goes through a function that only hides it, or looks at it |
 //! | `wide_rows` | what one large value may take that stands beside many rows |
 //! | `panics` | an answer during which there was one is not taken for whole |
 //! | [`sources`] | what other parts of the program know and SQL shows |
@@ -80,6 +81,7 @@ mod system_tables;
 mod table;
 mod time_bucket;
 mod told;
+mod unchanged;
 mod wide_rows;
 
 pub use answer::Answer;

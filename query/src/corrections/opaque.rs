@@ -6,68 +6,34 @@
 //! anew each day (`cast_expr_properties`). It does not look into functions: an expression that gives one value for several of a
 //! column is wrapped into one that does nothing, in filters; the time of day everywhere.
 
-use std::sync::Arc;
-
-use datafusion::arrow::datatypes::{DataType, FieldRef, TimeUnit};
+use datafusion::arrow::datatypes::{DataType, TimeUnit};
 use datafusion::common::tree_node::{Transformed, TreeNode, TreeNodeRecursion};
 use datafusion::common::{DFSchema, Result};
-use datafusion::execution::FunctionRegistry;
 use datafusion::execution::session_state::SessionState;
 use datafusion::logical_expr::expr::Cast;
-use datafusion::logical_expr::{
-    BinaryExpr, ColumnarValue, Expr, ExprSchemable, LogicalPlan, Operator, ReturnFieldArgs, ScalarFunctionArgs, ScalarUDF, ScalarUDFImpl,
-    Signature, Volatility,
-};
+use datafusion::logical_expr::{BinaryExpr, Expr, ExprSchemable, LogicalPlan, Operator};
 use datafusion::optimizer::optimizer::ApplyOrder;
 use datafusion::optimizer::{OptimizerConfig, OptimizerRule};
 
 use crate::expressions::changed;
-
-/// Its name in plans; no statement can spell it without quotes.
-const NAME: &str = "alluvium.opaque";
+use crate::unchanged::Unchanged;
 
 /// Gives a session the function; the rule comes with [`HideManyToOne`].
 pub(crate) fn register(session: &mut SessionState) {
-    session.register_udf(Arc::new(ScalarUDF::new_from_impl(Opaque::new()))).expect("a session takes functions");
+    Opaque.register(session);
 }
 
 /// The same value, of which DataFusion knows nothing.
 pub(super) fn hidden(value: Expr) -> Expr {
-    ScalarUDF::new_from_impl(Opaque::new()).call(vec![value])
+    Opaque.of(value)
 }
 
 /// Gives what it gets.
 #[derive(Debug, PartialEq, Eq, Hash)]
-struct Opaque {
-    signature: Signature,
-}
+struct Opaque;
 
-impl Opaque {
-    fn new() -> Opaque {
-        Opaque { signature: Signature::any(1, Volatility::Immutable) }
-    }
-}
-
-impl ScalarUDFImpl for Opaque {
-    fn name(&self) -> &str {
-        NAME
-    }
-
-    fn signature(&self) -> &Signature {
-        &self.signature
-    }
-
-    fn return_type(&self, given: &[DataType]) -> Result<DataType> {
-        Ok(given[0].clone())
-    }
-
-    fn return_field_from_args(&self, given: ReturnFieldArgs) -> Result<FieldRef> {
-        Ok(given.arg_fields[0].clone())
-    }
-
-    fn invoke_with_args(&self, mut args: ScalarFunctionArgs) -> Result<ColumnarValue> {
-        Ok(args.args.swap_remove(0))
-    }
+impl Unchanged for Opaque {
+    const NAME: &str = "alluvium.opaque";
 }
 
 /// Wraps what gives one value for several: all of it in filters, the time of day everywhere.
@@ -77,7 +43,7 @@ pub(crate) struct HideManyToOne;
 impl HideManyToOne {
     fn hide(&self, expression: Expr, misleads: impl Fn(&Expr) -> Result<bool>) -> Result<Transformed<Expr>> {
         expression.transform_down(|step| {
-            if matches!(&step, Expr::ScalarFunction(f) if f.name() == NAME) {
+            if matches!(&step, Expr::ScalarFunction(f) if f.name() == Opaque::NAME) {
                 return Ok(Transformed::new(step, false, TreeNodeRecursion::Jump));
             }
             if !misleads(&step)? || step.column_refs().is_empty() {

@@ -3,32 +3,26 @@
 //! Each gives no more than a batch may take, but a step computes all of them before it gives one: a hundred casts to 16 kB are 13 GB. Where a plan
 //! has more than a few, each goes through a function that asks whether the query may go on. So does a text that rows share before a cast copies it.
 
-use std::sync::Arc;
-
-use datafusion::arrow::datatypes::{DataType, FieldRef};
+use datafusion::arrow::datatypes::DataType;
 use datafusion::common::tree_node::{Transformed, TreeNode, TreeNodeRecursion};
 use datafusion::common::{DFSchema, Result, resources_err};
-use datafusion::execution::FunctionRegistry;
 use datafusion::execution::session_state::SessionState;
 use datafusion::logical_expr::expr::{Cast, TryCast};
 use datafusion::logical_expr::utils::merge_schema;
-use datafusion::logical_expr::{
-    ColumnarValue, Expr, ExprSchemable, LogicalPlan, ReturnFieldArgs, ScalarFunctionArgs, ScalarUDF, ScalarUDFImpl, Signature, Volatility,
-};
+use datafusion::logical_expr::{ColumnarValue, Expr, ExprSchemable, LogicalPlan};
 
 use super::MAX_WHOLE_BYTES;
 use super::bytes::{is_copied, is_shared, shared_texts};
 use crate::expressions::changed;
 use crate::stop;
+use crate::unchanged::Unchanged;
 
-/// Its name in plans; no statement can spell it without quotes.
-const NAME: &str = "alluvium.afforded";
 /// Such expressions of a plan that need not ask.
 const FEW: usize = 4;
 
 /// Gives a session the function.
 pub(crate) fn register(session: &mut SessionState) {
-    session.register_udf(Arc::new(ScalarUDF::new_from_impl(Afforded::new()))).expect("a session takes functions");
+    Afforded.register(session);
 }
 
 /// The plan, once it is optimised, with expressions that ask.
@@ -65,9 +59,9 @@ fn asking(part: Expr, schema: &DFSchema, are_many: bool, is_followed: bool) -> R
     let mut is_first = true;
     let part = part.map_children(|within| {
         let within = asking(within, schema, are_many, std::mem::take(&mut is_first) && copies)?;
-        Ok(if unshares { Transformed::yes(asked(within.data)) } else { within })
+        Ok(if unshares { Transformed::yes(Afforded.of(within.data)) } else { within })
     })?;
-    Ok(if are_many && copies && !is_followed { Transformed::yes(asked(part.data)) } else { part })
+    Ok(if are_many && copies && !is_followed { Transformed::yes(Afforded.of(part.data)) } else { part })
 }
 
 /// Whether it computes values of its own that may be large.
@@ -83,47 +77,19 @@ fn unshares(part: &Expr, schema: &DFSchema) -> bool {
     is_copied(field.data_type()) && expr.get_type(schema).is_ok_and(|kind| is_shared(&kind))
 }
 
-fn asked(value: Expr) -> Expr {
-    ScalarUDF::new_from_impl(Afforded::new()).call(vec![value])
-}
-
 /// Gives what it gets, if the query may go on and that may be copied.
 #[derive(Debug, PartialEq, Eq, Hash)]
-struct Afforded {
-    signature: Signature,
-}
+struct Afforded;
 
-impl Afforded {
-    fn new() -> Afforded {
-        Afforded { signature: Signature::any(1, Volatility::Immutable) }
-    }
-}
+impl Unchanged for Afforded {
+    const NAME: &str = "alluvium.afforded";
 
-impl ScalarUDFImpl for Afforded {
-    fn name(&self) -> &str {
-        NAME
-    }
-
-    fn signature(&self) -> &Signature {
-        &self.signature
-    }
-
-    fn return_type(&self, given: &[DataType]) -> Result<DataType> {
-        Ok(given[0].clone())
-    }
-
-    fn return_field_from_args(&self, given: ReturnFieldArgs) -> Result<FieldRef> {
-        Ok(given.arg_fields[0].clone())
-    }
-
-    fn invoke_with_args(&self, mut args: ScalarFunctionArgs) -> Result<ColumnarValue> {
+    fn look(&self, values: &ColumnarValue) -> Result<()> {
         stop::check_current()?;
-        let value = args.args.swap_remove(0);
-        match &value {
-            ColumnarValue::Array(values) if shared_texts(values) > MAX_WHOLE_BYTES => {
-                resources_err!("the texts of one batch would take {} bytes, the limit is {MAX_WHOLE_BYTES}", shared_texts(values))
-            }
-            _ => Ok(value),
+        let ColumnarValue::Array(values) = values else { return Ok(()) };
+        match shared_texts(values) {
+            ..=MAX_WHOLE_BYTES => Ok(()),
+            bytes => resources_err!("the texts of one batch would take {bytes} bytes, the limit is {MAX_WHOLE_BYTES}"),
         }
     }
 }
