@@ -4,8 +4,8 @@
 //!
 //! Each shard has two threads, one that flushes (`flush.rs`) and one that compacts (`compact.rs`), so that a long compaction never
 //! holds up the flush that frees memory, and neither runs on the groups' runtime. Both only propose; every replica applies. A flush
-//! that finds no room is tried again with growing pauses. A damaged file is repaired (`repair.rs`) and left alone until then; any
-//! other damage stops this shard, and the others go on.
+//! that finds no room, or whose files the disk refuses, is tried again with growing pauses. A damaged file is repaired (`repair.rs`) and
+//! left alone until then; any other damage stops this shard, and the others go on.
 
 mod compact;
 mod flush;
@@ -398,9 +398,7 @@ impl Work {
             Chore::Flush => self.replica.metrics().flush_failures.inc(),
             Chore::Compact => self.replica.metrics().compaction_failures.inc(),
         };
-        // Only Parquet files are read here. Those that need the rows are told; writes and all other rows need not suffer.
-        let is_of_a_file = matches!(error, Error::Storage(storage::Error::Corrupt { .. }));
-        if error.kind() == ErrorKind::Broken && !is_of_a_file {
+        if stops_replica(chore, error, before, self.replica.log().sole_voter()) {
             self.replica.health().stop(self.replica.name(), error.to_string());
             return RETRY_LONGEST;
         }
@@ -408,6 +406,19 @@ impl Work {
         tracing::warn!(group = self.replica.name(), %error, ?pause, "a {} failed and is tried again", chore.name());
         pause
     }
+}
+
+/// Whether a failed chore is the end of its replica. `before` is the pause after the failure before it, if the last try was one too.
+fn stops_replica(chore: Chore, error: &Error, before: Option<Duration>, is_sole_voter: bool) -> bool {
+    error.kind() == ErrorKind::Broken
+        && match error {
+            // Only Parquet files are read here. Those that need the rows are told; writes and all other rows need not suffer.
+            Error::Storage(storage::Error::Corrupt { .. }) => false,
+            // Nothing names the file yet, and it is written anew. But without flushes the shard soon takes no writes: another replica
+            // has another disk.
+            Error::Storage(storage::Error::Io { .. }) => chore == Chore::Flush && before == Some(RETRY_LONGEST) && !is_sole_voter,
+            _ => true,
+        }
 }
 
 /// Rows and bytes of the files that an edit brings.
@@ -422,5 +433,26 @@ fn tell(asked: Vec<(Option<TableId>, Done)>, result: &Result<()>) {
             Ok(()) => Ok(()),
             Err(error) => Err(error.again()),
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_disk_that_refuses_files_stops_only_a_replica_that_has_long_not_flushed_and_is_not_alone() {
+        let refused = Error::Storage(storage::Error::io("write", "a.parquet", std::io::ErrorKind::Other.into()));
+        for (chore, before, is_sole_voter, stops) in [
+            (Chore::Flush, None, false, false),
+            (Chore::Flush, Some(RETRY_FIRST), false, false),
+            (Chore::Flush, Some(RETRY_LONGEST), false, true),
+            (Chore::Flush, Some(RETRY_LONGEST), true, false),
+            (Chore::Compact, Some(RETRY_LONGEST), false, false),
+        ] {
+            assert_eq!(stops_replica(chore, &refused, before, is_sole_voter), stops, "{chore:?} {before:?} {is_sole_voter}");
+        }
+        let full = Error::Storage(storage::Error::DiskFull { path: "a.parquet".into() });
+        assert!(!stops_replica(Chore::Flush, &full, Some(RETRY_LONGEST), false));
     }
 }

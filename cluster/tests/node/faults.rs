@@ -56,6 +56,33 @@ async fn whichever_io_fails_what_was_acknowledged_is_there_and_nothing_is_invent
 }
 
 #[tokio::test]
+async fn a_flush_whose_file_or_manifest_the_disk_refuses_once_is_done_again() {
+    let mut done_again = 0;
+    for n in 1.. {
+        let disk = FaultyDisk::new(n);
+        let (node, table) = start_with_table(&disk).await;
+        node.write(SHARD, part(&table, 1, "d", &[(1, 1.0)])).await.unwrap();
+        let before = disk.ios();
+        disk.fail_once(n, ErrorKind::Other);
+        let flushed = node.flush(None).await;
+        let reached = disk.ios() - before >= n;
+        disk.heal();
+        if let Err(error) = flushed
+            && error.to_string().contains("/shards/0/data")
+        {
+            node.flush(None).await.unwrap_or_else(|again| panic!("I/O {n}: {error}, then {again}"));
+            node.write(SHARD, part(&table, 2, "d", &[(2, 2.0)])).await.unwrap();
+            assert_eq!(rows(&node, &table).await, [row("d", 1, 1.0), row("d", 2, 2.0)].into(), "I/O {n}");
+            done_again += 1;
+        }
+        if !reached {
+            break;
+        }
+    }
+    assert!(done_again > 5, "only {done_again} I/Os of files were made to fail");
+}
+
+#[tokio::test]
 async fn a_failed_sync_of_the_log_stops_the_node_and_is_never_tried_again() {
     let mut stopped = 0;
     // A write is a store, a sync and little else: one of these I/Os is the sync.
