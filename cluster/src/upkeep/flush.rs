@@ -281,12 +281,25 @@ impl Work {
     fn follow(&self, lacks_files: bool) -> Result<()> {
         self.replica.refuse_if_stopped()?;
         self.replica.store().tidy()?;
-        if lacks_files { Ok(()) } else { self.let_go_of_log() }
+        if !lacks_files {
+            self.let_go_of_log();
+        }
+        Ok(())
     }
 
-    /// Seals if asked to, then turns all sealed memtables into files. Whether there was any.
+    /// Seals if asked to, turns all sealed memtables into files, and lets go of the log that files cover. Whether there was any memtable.
     fn flush(&self, seal: bool, unapplied: &mut Unapplied) -> Result<bool> {
         self.replica.refuse_if_stopped()?;
+        let flushed = self.write_files(seal, unapplied);
+        // Also after a failure, now or before: the log of one memtable may be the room for the files of the next.
+        if self.replica.stopped().is_none() && self.replica.store().stats().behind == 0 {
+            self.let_go_of_log();
+        }
+        flushed
+    }
+
+    /// The files of [`flush`](Work::flush).
+    fn write_files(&self, seal: bool, unapplied: &mut Unapplied) -> Result<bool> {
         if seal {
             self.propose(Entry::Seal)?;
         }
@@ -316,22 +329,17 @@ impl Work {
             metrics.flush_bytes.inc_by(bytes);
             flushed = true;
         }
-        if flushed {
-            self.let_go_of_log()?;
-        }
         Ok(flushed)
     }
 
     /// Lets openraft take note of the flushed index, then let go of the log before it.
-    fn let_go_of_log(&self) -> Result<()> {
-        let (Some((_, flushed)), _) = self.replica.store().flushed() else { return Ok(()) };
-        let Some(LogIndex(keep)) = self.replica.store().purgeable() else { return Ok(()) };
-        let Some(upto) = keep.checked_sub(1).map(|upto| upto.min(flushed.0)).map(|upto| self.kept_for_followers(upto)) else {
-            return Ok(());
-        };
+    fn let_go_of_log(&self) {
+        let (Some((_, flushed)), _) = self.replica.store().flushed() else { return };
+        let Some(LogIndex(keep)) = self.replica.store().purgeable() else { return };
+        let Some(upto) = keep.checked_sub(1).map(|upto| upto.min(flushed.0)).map(|upto| self.kept_for_followers(upto)) else { return };
         let raft = self.replica.raft();
         if raft.metrics().borrow_watched().purged.as_ref().is_some_and(|purged| purged.index >= upto) {
-            return Ok(());
+            return;
         }
         let noted = self.runtime.block_on(async {
             raft.trigger().snapshot().await.map_err(|e| e.to_string())?;
@@ -343,7 +351,6 @@ impl Work {
             // Not an error of the flush: the log only stays longer.
             tracing::warn!(group = self.replica.name(), why, "the log was not let go of");
         }
-        Ok(())
     }
 
     /// How much of the log may go: a member that lacks a little is spared a snapshot, one that lacks much is not.

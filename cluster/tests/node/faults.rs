@@ -1,7 +1,6 @@
-//! Bad days: syncs that fail, disks that are full, bytes that rot, queues that are full.
+//! Bad days: syncs that fail, bytes that rot, queues that are full.
 
 use std::io::ErrorKind;
-use std::time::Duration;
 
 use cluster::Error;
 use futures::FutureExt;
@@ -101,35 +100,6 @@ async fn a_failed_sync_of_the_log_stops_the_node_and_is_never_tried_again() {
         assert_eq!(refused.kind(), model::ErrorKind::Broken, "the disk works again, and nobody tries it");
     }
     assert!(stopped > 0, "no sync was made to fail");
-}
-
-#[tokio::test]
-async fn a_full_disk_refuses_writes_serves_reads_and_goes_on_by_itself() {
-    let disk = FaultyDisk::new(2);
-    let (node, table) = start_with_table(&disk).await;
-    let used = |disk: &FaultyDisk| disk.files().iter().map(|(_, bytes)| bytes).sum::<u64>();
-    disk.set_capacity(used(&disk) + (36 << 20));
-    let points: Vec<(i64, f64)> = (0..10_000).map(|i| (i, i as f64)).collect();
-    let mut written = 0;
-    let refused = loop {
-        match node.write(SHARD, part(&table, written, &format!("d{written}"), &points)).await {
-            Ok(_) => written += 1,
-            Err(error) => break error,
-        }
-        assert!(written < 1_000, "the disk is never full");
-    };
-    assert_eq!(refused.kind(), model::ErrorKind::TryAgain, "{refused}");
-    assert!(matches!(refused, Error::DiskFull(_) | Error::Overloaded { .. }), "{refused}");
-    assert_eq!(rows(&node, &table).await.len() as u64, written * 10_000);
-    disk.set_capacity(u64::MAX);
-    let again = async {
-        while let Err(error) = node.write(SHARD, part(&table, written, "late", &points)).await {
-            assert_eq!(error.kind(), model::ErrorKind::TryAgain, "{error}");
-            tokio::task::yield_now().await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(30), again).await.expect("writes go on by themselves");
-    assert_eq!(rows(&node, &table).await.len() as u64, (written + 1) * 10_000);
 }
 
 /// A crash came between an edit in the log and the manifest that has it, and the next start cannot read something once: each I/O
