@@ -274,6 +274,11 @@ impl Log {
         Ok(beside(|| self.room.reserve(bytes))?)
     }
 
+    /// Gives room back that the log holds without using it; blocks.
+    pub(crate) fn give_up_spares(&self) {
+        self.room.give_up_spares();
+    }
+
     /// Marks the end of a log that is fully synced, for a clean end: a rotten last record is then known as damage.
     pub(crate) fn mark(&self) {
         if let Err(error) = self.wal.lock().mark() {

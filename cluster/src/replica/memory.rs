@@ -46,7 +46,7 @@ impl Replica {
     }
 
     /// An error where flushes find no room, which is then why memory is full.
-    fn refuse_if_flushes_fail(&self) -> Result<()> {
+    pub(crate) fn refuse_if_flushes_fail(&self) -> Result<()> {
         match self.flushes_fail.load(Ordering::Relaxed) {
             true => Err(self.parts.room.full()),
             false => Ok(()),

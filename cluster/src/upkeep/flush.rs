@@ -72,6 +72,7 @@ impl Flushing {
     /// Goes round until it is told to end.
     pub(super) fn run(mut self, asks: &Receiver<Ask>, after_flush: &Sender<Ask>) {
         while let Some(now) = self.work.wait(asks, self.pause()) {
+            self.make_room();
             self.repairs.look();
             self.tell_who_leads();
             self.look_for_files(!now.is_empty());
@@ -103,6 +104,14 @@ impl Flushing {
     fn pause(&self) -> Duration {
         let lacks = self.lacks.as_ref().map(|lacks| lacks.until.saturating_duration_since(Instant::now()));
         self.retry.into_iter().chain(lacks).min().unwrap_or(LOOK_EVERY)
+    }
+
+    /// Has the log give up its spares where writes are refused for lack of room, or soon will be, or a flush has found none.
+    fn make_room(&self) {
+        let replica = &self.work.replica;
+        if !replica.room().is_ample() || replica.refuse_if_flushes_fail().is_err() {
+            replica.log().give_up_spares();
+        }
     }
 
     /// Says in the log who leads the shard now, and when nobody does: for a moment while another is elected, else until a majority is back.

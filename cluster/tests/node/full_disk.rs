@@ -82,3 +82,21 @@ async fn the_log_of_a_flush_that_found_no_room_for_its_manifest_goes_without_ano
     node.flush(None).await.unwrap();
     until("the log is let go of", || node.shard_status()[0].wal_bytes < 6 << 20).await;
 }
+
+#[tokio::test]
+async fn segments_that_wait_to_be_used_again_give_their_room_to_writes() {
+    let disk = FaultyDisk::new(7);
+    let (node, table) = start_with_table(&disk).await;
+    node.shutdown().await;
+    drop(node);
+    let node = Cluster::start(ClusterOptions { flush_bytes: 64 << 20, ..options(&disk) }).await.unwrap();
+    write_log_of(&node, &table, 14 << 20).await;
+    node.flush(None).await.unwrap();
+    let is_spare = |path: &PathBuf| path.starts_with("/data/shards") && path.to_string_lossy().contains("spare-");
+    until("the log has spares", || disk.files().iter().filter(|(path, _)| is_spare(path)).count() >= 2).await;
+    // A little less than the reserve.
+    disk.set_capacity(used(&disk) + (30 << 20));
+    let given_up = || disk.files().iter().filter(|(path, _)| is_spare(path)).count() == 1;
+    until("all spares but one are given up", given_up).await;
+    write_once_there_is_room(&node, part(&table, u64::MAX, "late", &[(1, 1.0)])).await;
+}

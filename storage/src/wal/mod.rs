@@ -249,4 +249,9 @@ impl WalRoom {
     pub fn has(&self, bytes: u64) -> bool {
         self.log.has_room_now(bytes)
     }
+
+    /// Removes segments that wait to be used again, for a disk that is short of room; blocks. What was made sure of stays.
+    pub fn give_up_spares(&self) {
+        self.log.give_up_spares();
+    }
 }

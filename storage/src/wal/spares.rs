@@ -2,8 +2,10 @@
 //!
 //! A new file's pages cost about twenty times a used file's. So a purged segment is renamed to `spare-<n>`, and becomes
 //! a segment again under a new random epoch once its last reader has let go. When there is no used one, the disk's chore
-//! thread writes a new one ahead of need. Of purged ones [`MAX_SPARES`] are kept, long ones rather than short ones.
+//! thread writes a new one ahead of need. Of purged ones [`MAX_SPARES`] are kept, long ones rather than short ones; one,
+//! where the disk is short of room.
 
+use std::cmp::Reverse;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -92,6 +94,15 @@ impl Spares {
         }
         let shortest = (0..self.ready.len()).min_by_key(|&i| self.ready[i].file.len())?;
         (self.ready.len() > 1 && self.ready[shortest].file.len() < len).then(|| self.ready.swap_remove(shortest).path)
+    }
+
+    /// Takes all that nobody reads but the longest that is ready, on which somebody may count, or else the longest of the others.
+    fn all_but_one(&mut self) -> Vec<PathBuf> {
+        self.refresh();
+        self.ready.sort_by_key(|spare| Reverse(spare.file.len()));
+        self.cold.sort_by_key(|(_, len)| Reverse(*len));
+        let (ready, cold) = if self.ready.is_empty() { (0, self.cold.len().min(1)) } else { (1, 0) };
+        self.ready.drain(ready..).map(|spare| spare.path).chain(self.cold.drain(cold..).map(|(path, _)| path)).collect()
     }
 
     fn name(&mut self, dir: &Path) -> PathBuf {
@@ -225,16 +236,29 @@ impl Log {
             Some(spare) => self.disk.rename(path, spare).map_err(|e| self.stop(Error::io("rename", path, e)))?,
             None => self.disk.remove(path).map_err(|e| self.stop(Error::io("remove", path, e)))?,
         }
-        if let Some(shorter) = displaced
-            && let Err(error) = self.disk.remove(&shorter)
-        {
-            tracing::warn!(path = %shorter.display(), %error, "could not remove a spare segment; the next start tries again");
+        if let Some(shorter) = displaced {
+            self.remove_spare(&shorter);
         }
         self.folder.sync().map_err(|e| self.stop(Error::SyncFailed { path: self.dir.clone(), source: e }))?;
         if let Some(spare) = spare {
             self.spares.lock().read.push((segment, spare));
         }
         Ok(())
+    }
+
+    /// Gives the room of all spares but one back to the file system.
+    pub(super) fn give_up_spares(&self) {
+        let _tidying = self.tidying.lock();
+        if self.check().is_ok() {
+            let given_up = self.spares.lock().all_but_one();
+            given_up.iter().for_each(|path| self.remove_spare(path));
+        }
+    }
+
+    fn remove_spare(&self, path: &Path) {
+        if let Err(error) = self.disk.remove(path) {
+            tracing::warn!(path = %path.display(), %error, "could not remove a spare segment; the next start tries again");
+        }
     }
 }
 
@@ -295,6 +319,30 @@ mod tests {
         let recycled = wal.log.metrics().segments_recycled.get();
         append(&mut wal, 60..100, 3);
         assert!(wal.log.metrics().segments_recycled.get() > recycled, "nobody reads it any more");
+    }
+
+    #[test]
+    fn room_that_was_made_sure_of_stays_when_spares_are_given_up() {
+        let disk = FaultyDisk::new(1);
+        let spares = || disk.list(Path::new("log")).unwrap().iter().filter(|path| number_of(path).is_some()).count();
+        for reopens in [false, true] {
+            let mut wal = open(&disk);
+            let first = u64::from(reopens) * 1_000;
+            wal.purge(LogIndex(first)).unwrap();
+            append(&mut wal, first..first + 60, 1);
+            wal.purge(LogIndex(first + 60)).unwrap();
+            if reopens {
+                drop(wal);
+                wal = open(&disk);
+            }
+            assert_eq!(spares(), MAX_SPARES);
+            wal.room().give_up_spares();
+            assert_eq!(spares(), 1);
+            disk.set_capacity(0);
+            wal.room().reserve(3_500).unwrap();
+            append(&mut wal, first + 60..first + 63, 2);
+            disk.set_capacity(u64::MAX);
+        }
     }
 
     #[test]
