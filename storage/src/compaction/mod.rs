@@ -15,7 +15,7 @@ use arrow::array::AsArray;
 use arrow::datatypes::TimestampNanosecondType;
 use model::{TableSchema, Timestamp};
 
-pub use self::plan::{Eagerness, Plan, Step, plan};
+pub use self::plan::{Eagerness, Obstacles, Plan, Step, plan};
 use crate::Result;
 use crate::flush::{ByDay, select};
 use crate::manifest::{FileMeta, ManifestEdit};

@@ -94,15 +94,30 @@ pub enum Eagerness {
     },
 }
 
-/// The next thing to do with the live files of one shard (of `table`, or of all); `None`: nothing is worth it. Those whose paths
-/// are `damaged` are not to be read.
+/// What a plan has to go around.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Obstacles {
+    /// Paths of files that are not to be read.
+    pub damaged: BTreeSet<String>,
+    /// Bytes that the files of one merge may have.
+    pub room: u64,
+}
+
+impl Default for Obstacles {
+    /// None at all.
+    fn default() -> Obstacles {
+        Obstacles { damaged: BTreeSet::new(), room: u64::MAX }
+    }
+}
+
+/// The next thing to do with the live files of one shard (of `table`, or of all); `None`: nothing is worth it.
 pub fn plan<'a>(
     files: impl IntoIterator<Item = &'a FileMeta>,
     cutoffs: &BTreeMap<u32, i64>,
     range: &HashRange,
     table: Option<TableId>,
     eagerness: Eagerness,
-    damaged: &BTreeSet<String>,
+    obstacles: &Obstacles,
 ) -> Option<Plan> {
     let mut tables: BTreeMap<TableId, Vec<&FileMeta>> = BTreeMap::new();
     for file in files.into_iter().filter(|f| table.is_none_or(|t| f.table == t)) {
@@ -113,11 +128,13 @@ pub fn plan<'a>(
             Eagerness::WhenItPays => true,
             Eagerness::UntilEachRowStandsOnce { upto } => file.to <= upto,
         };
-        is_asked_for && !damaged.contains(&file.path)
+        is_asked_for && !obstacles.damaged.contains(&file.path) && file.bytes <= obstacles.room
     };
+    let max_bytes = MAX_BYTES.min(obstacles.room);
     tables.into_iter().find_map(|(table, mut files)| {
         files.sort_by_key(|f| (f.from, f.to));
-        let chosen = expired(&files, cutoffs).or_else(|| late(&files, eagerness, can_take)).or_else(|| days(&files, eagerness, can_take));
+        let chosen = expired(&files, cutoffs).or_else(|| late(&files, eagerness, max_bytes, can_take));
+        let chosen = chosen.or_else(|| days(&files, eagerness, max_bytes, can_take));
         chosen.or_else(|| wide(&files, range, can_take)).map(|(inputs, step)| Plan { table, inputs, step })
     })
 }
@@ -142,11 +159,11 @@ fn wide(files: &[&FileMeta], range: &HashRange, can_take: impl Fn(&FileMeta) -> 
 }
 
 /// Neighbours among the `late/` files become one. What would lose its place in the order of writes is cut off before.
-fn late(files: &[&FileMeta], eagerness: Eagerness, can_take: impl Fn(&FileMeta) -> bool) -> Option<Chosen> {
+fn late(files: &[&FileMeta], eagerness: Eagerness, max_bytes: u64, can_take: impl Fn(&FileMeta) -> bool) -> Option<Chosen> {
     let late: Vec<&FileMeta> = files.iter().copied().filter(|f| f.day.is_none()).collect();
     late.split(|f| !can_take(f)).find_map(|run| {
         let run = match eagerness {
-            Eagerness::WhenItPays => &run[neighbours_of_a_size(run, FAN_IN)?],
+            Eagerness::WhenItPays => &run[neighbours_of_a_size(run, FAN_IN, max_bytes)?],
             Eagerness::UntilEachRowStandsOnce { .. } => &run[..run.len().min(MAX_INPUTS)],
         };
         let apart: BTreeSet<i32> = match run {
@@ -168,7 +185,7 @@ fn late(files: &[&FileMeta], eagerness: Eagerness, can_take: impl Fn(&FileMeta) 
     })
 }
 
-fn days(files: &[&FileMeta], eagerness: Eagerness, can_take: impl Fn(&FileMeta) -> bool) -> Option<Chosen> {
+fn days(files: &[&FileMeta], eagerness: Eagerness, max_bytes: u64, can_take: impl Fn(&FileMeta) -> bool) -> Option<Chosen> {
     let mut days: BTreeMap<i32, Vec<&FileMeta>> = files.iter().filter_map(|f| Some((f.day?, Vec::new()))).collect();
     for &file in files {
         for day in file.days() {
@@ -182,7 +199,7 @@ fn days(files: &[&FileMeta], eagerness: Eagerness, can_take: impl Fn(&FileMeta) 
         let runs = of_day.split(|f| f.day.is_none() || !can_take(f));
         runs.filter(|run| !run.is_empty()).find_map(|run| {
             let chosen = match eagerness {
-                Eagerness::WhenItPays => neighbours_of_a_size(run, FAN_IN)?,
+                Eagerness::WhenItPays => neighbours_of_a_size(run, FAN_IN, max_bytes)?,
                 Eagerness::UntilEachRowStandsOnce { .. } if run.len() > 1 || run[0].level == 0 => 0..run.len().min(MAX_INPUTS),
                 Eagerness::UntilEachRowStandsOnce { .. } => return None,
             };
@@ -204,7 +221,7 @@ fn class(rows: u64) -> u32 {
 
 /// The first run of neighbours with at least `enough` of one class, in which none outweighs all others, smallest classes
 /// first. Smaller ones between and behind them go along.
-fn neighbours_of_a_size(files: &[&FileMeta], enough: usize) -> Option<Range<usize>> {
+fn neighbours_of_a_size(files: &[&FileMeta], enough: usize, max_bytes: u64) -> Option<Range<usize>> {
     let largest = files.iter().map(|f| class(weight(f))).max()?;
     (0..=largest).find_map(|limit| {
         let mut start = 0;
@@ -212,7 +229,7 @@ fn neighbours_of_a_size(files: &[&FileMeta], enough: usize) -> Option<Range<usiz
             let (mut weighs, mut bytes) = (0, 0);
             let mut end = start;
             while let Some(file) = files.get(end).filter(|f| end - start < MAX_INPUTS && class(weight(f)) <= limit) {
-                if weighs + weight(file) > MAX_ROWS || bytes + file.bytes > MAX_BYTES {
+                if weighs + weight(file) > MAX_ROWS || bytes + file.bytes > max_bytes {
                     break;
                 }
                 weighs += weight(file);
@@ -256,7 +273,7 @@ mod tests {
     const EAGER: Eagerness = Eagerness::UntilEachRowStandsOnce { upto: LogIndex(u64::MAX) };
 
     fn next(files: &[FileMeta], eagerness: Eagerness) -> Option<(Vec<u64>, Step)> {
-        let plan = plan(files, &BTreeMap::new(), &HashRange::default(), None, eagerness, &BTreeSet::new())?;
+        let plan = plan(files, &BTreeMap::new(), &HashRange::default(), None, eagerness, &Obstacles::default())?;
         Some((plan.inputs.iter().map(|f| f.from.0).collect(), plan.step))
     }
 
@@ -367,9 +384,20 @@ mod tests {
     }
 
     #[test]
+    fn a_merge_that_would_not_fit_keeps_no_smaller_one_waiting() {
+        let of_day = |day: i32, bytes: u64| day_of(&[M; 6]).into_iter().map(move |file| FileMeta { day: Some(day), bytes, ..file });
+        let files: Vec<FileMeta> = of_day(1, 100).chain(of_day(2, 10)).collect();
+        let step = |room| {
+            let obstacles = Obstacles { room, ..Obstacles::default() };
+            Some(plan(&files, &BTreeMap::new(), &HashRange::default(), None, Eagerness::WhenItPays, &obstacles)?.step)
+        };
+        assert_eq!([600, 599, 60, 59].map(step), [Some(Step::Merge(1)), Some(Step::Merge(2)), Some(Step::Merge(2)), None]);
+    }
+
+    #[test]
     fn a_damaged_file_is_not_read_and_keeps_its_neighbours_apart() {
         let next = |files: &[FileMeta], damaged: &FileMeta| {
-            let damaged = BTreeSet::from([damaged.path.clone()]);
+            let damaged = Obstacles { damaged: BTreeSet::from([damaged.path.clone()]), ..Obstacles::default() };
             let plan = plan(files, &BTreeMap::new(), &HashRange::default(), None, Eagerness::WhenItPays, &damaged)?;
             Some((plan.inputs.iter().map(|f| f.from.0).collect::<Vec<_>>(), plan.step))
         };
@@ -385,7 +413,7 @@ mod tests {
     fn expired_files_go_first_and_only_those_of_their_database() {
         let files = [file("a", 1, 0..=9), file("b", 3, 10..=19)];
         let cutoffs = |database: u32| BTreeMap::from([(database, 2 * Timestamp::DAY)]);
-        let plan_with = |cutoffs| plan(&files, &cutoffs, &HashRange::default(), None, Eagerness::WhenItPays, &BTreeSet::new());
+        let plan_with = |cutoffs| plan(&files, &cutoffs, &HashRange::default(), None, Eagerness::WhenItPays, &Obstacles::default());
         assert_eq!(plan_with(cutoffs(2)), None);
         let expired = plan_with(cutoffs(1)).unwrap();
         assert_eq!((expired.step, expired.inputs), (Step::Expire, vec![files[0].clone()]));
@@ -411,8 +439,9 @@ mod tests {
     #[test]
     fn only_the_asked_table_is_looked_at() {
         let files = day_of(&[M; 6]);
-        let of =
-            |table| plan(&files, &BTreeMap::new(), &HashRange::default(), Some(TableId(table)), Eagerness::WhenItPays, &BTreeSet::new());
+        let of = |table| {
+            plan(&files, &BTreeMap::new(), &HashRange::default(), Some(TableId(table)), Eagerness::WhenItPays, &Obstacles::default())
+        };
         assert!(of(1).is_some());
         assert!(of(2).is_none());
     }
@@ -448,7 +477,7 @@ mod tests {
                 live.push(sized(&format!("f{i}"), newest, span.clone(), 1));
                 live.push(late_file(&format!("f{i}"), &(0..newest).collect::<Vec<_>>(), span, newest as u64));
             }
-            while let Some(plan) = plan(&live, &BTreeMap::new(), &HashRange::default(), None, eagerness, &BTreeSet::new()) {
+            while let Some(plan) = plan(&live, &BTreeMap::new(), &HashRange::default(), None, eagerness, &Obstacles::default()) {
                 let new = outputs(&plan, written);
                 written += new.len();
                 assert!(written < 200, "{written} files");
@@ -482,7 +511,7 @@ mod tests {
                 let eagerness =
                     if last && full_at_end { EAGER } else { Eagerness::WhenItPays };
                 let mut steps = 0;
-                while let Some(plan) = plan(&live, &BTreeMap::new(), &HashRange::default(), None, eagerness, &BTreeSet::new()) {
+                while let Some(plan) = plan(&live, &BTreeMap::new(), &HashRange::default(), None, eagerness, &Obstacles::default()) {
                     steps += 1;
                     prop_assert!(steps < 1_000, "planning comes to an end");
                     number += 1;
@@ -515,7 +544,7 @@ mod tests {
             for i in 0..flushes {
                 let rows = if i % many_every == 0 { many } else { few };
                 live.push(sized(&format!("f{i}"), 1, i as u64 * 10..=i as u64 * 10 + 9, rows));
-                while let Some(plan) = plan(&live, &BTreeMap::new(), &HashRange::default(), None, Eagerness::WhenItPays, &BTreeSet::new()) {
+                while let Some(plan) = plan(&live, &BTreeMap::new(), &HashRange::default(), None, Eagerness::WhenItPays, &Obstacles::default()) {
                     let new = outputs(&plan, i);
                     live.retain(|f| plan.inputs.iter().all(|input| input.path != f.path));
                     live.extend(new);
@@ -531,7 +560,7 @@ mod tests {
             for i in 0..flushes {
                 live.push(sized(&format!("f{i}"), 1, i as u64 * 10..=i as u64 * 10 + 9, M));
                 written += M;
-                while let Some(plan) = plan(&live, &BTreeMap::new(), &HashRange::default(), None, Eagerness::WhenItPays, &BTreeSet::new()) {
+                while let Some(plan) = plan(&live, &BTreeMap::new(), &HashRange::default(), None, Eagerness::WhenItPays, &Obstacles::default()) {
                     rewritten += plan.inputs.iter().map(|f| f.rows).sum::<u64>();
                     let new = outputs(&plan, i);
                     live.retain(|f| plan.inputs.iter().all(|input| input.path != f.path));

@@ -24,7 +24,7 @@ mod scrub;
 mod split;
 mod state;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -37,7 +37,7 @@ pub use self::files::{FileReceiver, SentFile};
 use self::own_rows::OwnRows;
 pub use self::scrub::Scrub;
 use self::state::State;
-use crate::compaction::{self, Eagerness};
+use crate::compaction::{self, Eagerness, Obstacles};
 use crate::disk::Disk;
 use crate::entry::{Entry, Outcome};
 use crate::flush::{self, FlushTable};
@@ -305,12 +305,13 @@ impl Shard {
             of.is_some_and(|(_, schema)| files.iter().all(|file| file.schema_version <= schema.version))
         };
         let files = view.files.values().filter(known).flatten().map(|file| &**file);
-        // Whoever asks for all is told what cannot be read.
-        let damaged = match eagerness {
-            Eagerness::WhenItPays => self.parquet.damage().paths(),
-            Eagerness::UntilEachRowStandsOnce { .. } => BTreeSet::new(),
+        let obstacles = match eagerness {
+            // Rows stand twice while they are merged. The other half of the room is for writes and flushes.
+            Eagerness::WhenItPays => Obstacles { damaged: self.parquet.damage().paths(), room: self.free_bytes() / 2 },
+            // Whoever asks for all is told what cannot be read, or does not fit.
+            Eagerness::UntilEachRowStandsOnce { .. } => Obstacles::default(),
         };
-        let Some(plan) = compaction::plan(files, &view.cutoffs, &view.range, table, eagerness, &damaged) else { return Ok(None) };
+        let Some(plan) = compaction::plan(files, &view.cutoffs, &view.range, table, eagerness, &obstacles) else { return Ok(None) };
         let (database, schema) = catalog.table(plan.table).expect("only files of known tables were offered");
         let cutoff = Timestamp(view.cutoffs.get(&database.id.0).copied().unwrap_or(i64::MIN));
         let edit = compaction::compact(&self.parquet, &plan, database.name.clone(), schema, cutoff, view.range)?;
@@ -441,10 +442,13 @@ impl Shard {
         saved
     }
 
+    /// A file system that cannot say is taken to have room.
+    fn free_bytes(&self) -> u64 {
+        self.options.disk.free_bytes(&self.options.dir).unwrap_or(u64::MAX)
+    }
+
     fn remove_unneeded(&self) {
-        // A file system that cannot say is taken to have room.
-        let free = self.options.disk.free_bytes(&self.options.dir).unwrap_or(u64::MAX);
-        let keep_dropped = if free < SHORT_OF_ROOM_BYTES { KEEP_DROPPED_IF_SHORT } else { KEEP_DROPPED };
+        let keep_dropped = if self.free_bytes() < SHORT_OF_ROOM_BYTES { KEEP_DROPPED_IF_SHORT } else { KEEP_DROPPED };
         let _names = self.names.lock();
         let free = self.state.lock().sweep(Instant::now(), keep_dropped);
         if !free.is_empty() {

@@ -2,6 +2,7 @@
 
 mod adopt;
 mod catalogs;
+mod compaction;
 mod damage;
 mod edits;
 mod newest;
