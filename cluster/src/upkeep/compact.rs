@@ -52,7 +52,8 @@ impl Work {
                 return Err(Error::ShuttingDown);
             }
             let started = Instant::now();
-            let edit = self.take_unapplied(unapplied, || self.replica.store().compact(&self.catalog(), table, eagerness))?;
+            let edit = self.take_unapplied(unapplied, || self.replica.store().compact(&self.catalog(), table, eagerness));
+            let edit = edit.map_err(|error| if self.is_stopping() { Error::ShuttingDown } else { error.into() })?;
             let Some(edit) = edit else { return Ok(()) };
             let (rows, bytes) = written(&edit);
             if self.propose_edit(edit, unapplied)? == Outcome::Ignored {

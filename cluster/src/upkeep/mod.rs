@@ -139,7 +139,7 @@ impl Upkeep {
         let shard = replica.shard();
         let kept_log_bytes = options.peers.as_ref().map_or(KEPT_LOG_BYTES, |with| with.kept_log_bytes);
         let (stop, stopping) = watch::channel(None);
-        let stopped = Arc::new(AtomicBool::new(false));
+        let stopped = replica.store().closing().clone();
         let work = Work {
             stopping,
             stopped: stopped.clone(),
@@ -176,7 +176,7 @@ impl Upkeep {
         self.compact.now(table).await
     }
 
-    /// Ends the threads of all these shards after what they are doing; blocks.
+    /// Ends the threads of all these shards after a flush that they are at, and in the middle of a merge; blocks.
     pub(crate) fn stop(all: &[Upkeep]) {
         for upkeep in all {
             upkeep.stopping.send_replace(Some(Instant::now() + STOP_PATIENCE));

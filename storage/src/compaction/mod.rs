@@ -76,9 +76,14 @@ fn write(
     }
 }
 
+/// All rows of a table, unless their shard is closing.
+fn whole(files: &ParquetFiles, table: &Arc<TableSchema>) -> ScanRequest {
+    ScanRequest { stopped: files.closing().clone(), ..ScanRequest::whole(table, BATCH_ROWS) }
+}
+
 /// How many rows the inputs have of each day; one that several of them have counts for each.
 fn rows_of_days(files: &Arc<ParquetFiles>, plan: &Plan, table: &Arc<TableSchema>, cutoff: Timestamp) -> Result<BTreeMap<i32, u64>> {
-    let request = ScanRequest { projection: vec![ScanColumn::Time], times: cutoff.0..=i64::MAX, ..ScanRequest::whole(table, BATCH_ROWS) };
+    let request = ScanRequest { projection: vec![ScanColumn::Time], times: cutoff.0..=i64::MAX, ..whole(files, table) };
     let mut days: BTreeMap<i32, u64> = BTreeMap::new();
     for meta in &plan.inputs {
         for batch in files.scan(meta, &request)? {
@@ -105,7 +110,7 @@ fn merge_into(
     let end = last.saturating_mul(Timestamp::DAY).saturating_add(Timestamp::DAY - 1);
     let has_gaps = last - first >= days.len() as i64;
     let table = new.table.clone();
-    let request = ScanRequest { times: cutoff.0.max(start)..=end, ..ScanRequest::whole(&table, BATCH_ROWS) };
+    let request = ScanRequest { times: cutoff.0.max(start)..=end, ..whole(files, &table) };
     // All are opened before the first row is read, so that none can be removed under the merge.
     let sources = plan.inputs.iter().map(|meta| {
         let rows = files.scan(meta, &request)?;

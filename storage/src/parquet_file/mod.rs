@@ -19,7 +19,7 @@ mod write;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
 
 use model::ReplicaId;
@@ -60,6 +60,7 @@ pub struct ParquetFiles {
     /// By which its open files are told from those of others.
     owner: u64,
     damage: Damage,
+    closing: Arc<AtomicBool>,
 }
 
 impl ParquetFiles {
@@ -69,7 +70,15 @@ impl ParquetFiles {
         // are still names that are free here.
         let first = disk.nonce().unwrap_or_default() & u64::from(u32::MAX);
         let owner = OWNERS.fetch_add(1, Ordering::Relaxed);
-        Arc::new(ParquetFiles { disk, dir, replica, next: AtomicU64::new(first), owner, damage: Damage::default() })
+        Arc::new(ParquetFiles {
+            disk,
+            dir,
+            replica,
+            next: AtomicU64::new(first),
+            owner,
+            damage: Damage::default(),
+            closing: Arc::default(),
+        })
     }
 
     /// The shard's folder.
@@ -80,6 +89,11 @@ impl ParquetFiles {
     /// The replica whose files these are.
     pub fn replica(&self) -> ReplicaId {
         self.replica
+    }
+
+    /// As [`Shard::closing`](crate::Shard::closing).
+    pub(crate) fn closing(&self) -> &Arc<AtomicBool> {
+        &self.closing
     }
 
     fn next_number(&self) -> u64 {

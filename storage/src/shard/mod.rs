@@ -28,6 +28,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Instant;
 
 use model::{Catalog, DatabaseId, LogIndex, ReplicaId, ShardId, TableId, TableSchema, Term, Timestamp};
@@ -317,6 +318,11 @@ impl Shard {
         let edit = compaction::compact(&self.parquet, &plan, database.name.clone(), schema, cutoff, view.range)?;
         self.state.lock().made(edit.files());
         Ok(Some(edit))
+    }
+
+    /// Set by whoever is about to close the shard: a compaction then ends with [`Error::Closed`] and leaves nothing behind.
+    pub fn closing(&self) -> &Arc<AtomicBool> {
+        self.parquet.closing()
     }
 
     /// Whether a table was dropped, as of the last entry applied.

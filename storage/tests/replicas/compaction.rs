@@ -1,5 +1,7 @@
 //! When a shard does not begin a merge, or does not finish it.
 
+use std::sync::atomic::Ordering;
+
 use storage::compaction::Eagerness;
 use storage::disk::FaultyDisk;
 use storage::{Entry, Error, Shard};
@@ -28,4 +30,14 @@ fn a_merge_that_nobody_asked_for_leaves_half_of_the_room() {
     assert_eq!(shard.compact(&catalog(), None, Eagerness::WhenItPays).unwrap(), None);
     disk.set_capacity(used + 2 * inputs);
     assert!(shard.compact(&catalog(), None, Eagerness::WhenItPays).unwrap().is_some());
+}
+
+#[test]
+fn a_merge_ends_when_its_shard_is_closing_and_leaves_nothing() {
+    let disk = FaultyDisk::new(1);
+    let shard = with_files_worth_a_merge(&disk);
+    let before = disk.files();
+    shard.closing().store(true, Ordering::Relaxed);
+    assert!(matches!(shard.compact(&catalog(), None, EAGER), Err(Error::Closed { .. })));
+    assert_eq!((disk.files(), shard.stats().damaged), (before, 0));
 }
