@@ -89,6 +89,10 @@ impl Shared {
         };
         let network = GroupNetwork { group, peers: self.peers().cloned(), own: OwnMetrics::default() };
         let raft = group::start(&name, node.0, founding, log, machine, network).await?;
+        if log_of_group.sole_voter() && store.stats().applied >= log_of_group.last().map(|last| LogIndex(last.index)) {
+            // What a merge has left that was killed may be the room that writes need.
+            store.note_replayed();
+        }
         if let Some(switchboard) = &self.switchboard {
             switchboard.connect_group(group, GroupHandle::Shard(raft.clone()), log_of_group.clone());
         }

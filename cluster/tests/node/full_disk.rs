@@ -100,3 +100,19 @@ async fn segments_that_wait_to_be_used_again_give_their_room_to_writes() {
     until("all spares but one are given up", given_up).await;
     write_once_there_is_room(&node, part(&table, u64::MAX, "late", &[(1, 1.0)])).await;
 }
+
+#[tokio::test]
+async fn what_a_killed_merge_has_left_gives_its_room_back_without_a_write() {
+    let disk = FaultyDisk::new(8);
+    let (node, table) = start_with_table(&disk).await;
+    node.write(SHARD, part(&table, 1, "d", &[(1, 1.0)])).await.unwrap();
+    node.flush(None).await.unwrap();
+    let left = PathBuf::from("/data/shards/0/data").join(&node.files()[0].1.path).with_file_name("half.parquet");
+    let disk = disk.kill();
+    drop(node);
+    disk.create(&left).unwrap().write_all(&vec![0; 40 << 20]).unwrap();
+    disk.set_capacity(used(&disk) + (16 << 20));
+    let node = start(&disk).await;
+    write_once_there_is_room(&node, part(&table, 2, "d", &[(2, 2.0)])).await;
+    assert_eq!(rows(&node, &table).await, [row("d", 1, 1.0), row("d", 2, 2.0)].into());
+}

@@ -175,6 +175,11 @@ impl Shard {
         self.state.lock().log_ends(last);
     }
 
+    /// Says that all of that log was applied, and that no other replica can have more of it: files that nothing has named go without waiting.
+    pub fn note_replayed(&self) {
+        self.state.lock().note_replayed();
+    }
+
     /// Takes note, durably, that all entries after `last` are lost for ever and that others will follow it.
     pub fn go_on_after(&self, last: LogIndex) -> Result<()> {
         self.state.lock().go_on_after(last);

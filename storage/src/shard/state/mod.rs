@@ -110,7 +110,7 @@ pub(super) struct State {
     leaving: Leaving,
     /// Files that nothing named when the shard was opened; an edit in the log that is being replayed may still do.
     orphans: HashSet<String>,
-    /// Whether the log was replayed: an entry that this process proposed was applied.
+    /// Whether the log was replayed: an entry that this process proposed was applied, or its owner has said so.
     replayed: bool,
     /// The last entry of the log when it was opened; `None`: not known.
     log_end: Option<LogIndex>,
@@ -174,6 +174,11 @@ impl State {
             state.leaving.dropped_before(path.clone(), hours);
         }
         Ok(state)
+    }
+
+    /// Takes note that no edit of an earlier process can follow.
+    pub(super) fn note_replayed(&mut self) {
+        self.replayed = true;
     }
 
     /// Takes note of the log's last entry as an earlier process left it.
