@@ -106,8 +106,9 @@ impl ShardMachine {
         let news = matches!((entry, outcomes), (Entry::Seal | Entry::Manifest(_), [Outcome::Done]));
         if (news || self.shard.wants_seal())
             && let Some(upkeep) = self.progress.upkeep.get()
+            // Whatever waits there has the thread look, and the places behind it are for those who ask for a flush.
+            && upkeep.is_empty()
         {
-            // A full queue means that the thread has not looked yet: it will.
             let _ = upkeep.try_send(crate::upkeep::Ask::Look);
         }
     }
