@@ -468,6 +468,15 @@ mod tests {
     }
 
     #[test]
+    fn an_edit_of_still_more_files_fits_with_shorter_bounds() {
+        let mut entry = flush_of(40_000);
+        assert!(bytes_of(&entry).len() > MAX_PAYLOAD_BYTES);
+        let Entry::Manifest(ManifestEdit::Flush { files, .. }) = &mut entry else { unreachable!() };
+        crate::parquet_file::shorten_bounds(files);
+        assert!(bytes_of(&entry).len() < MAX_PAYLOAD_BYTES);
+    }
+
+    #[test]
     fn a_packed_edit_is_no_larger_than_it_says_and_never_larger_than_the_limit() {
         let entry = flush_of(8_000);
         let whole = bytes_of(&entry);

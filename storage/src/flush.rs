@@ -16,7 +16,7 @@ use model::{Epoch, LogIndex, TableSchema, Timestamp};
 
 use crate::Result;
 use crate::manifest::FileMeta;
-use crate::parquet_file::{Effort, FileWriter, NewFile, ParquetFiles};
+use crate::parquet_file::{Effort, FileWriter, NewFile, ParquetFiles, shorten_bounds};
 use crate::scan::Rows;
 
 /// Bytes of row groups that the files which grow at the same time may hold together.
@@ -49,6 +49,7 @@ pub fn flush(
         Ok(()) => {
             let (rows, bytes) = written.iter().fold((0, 0), |(rows, bytes), f| (rows + f.rows, bytes + f.bytes));
             tracing::info!(%from, %to, files = written.len(), rows, bytes, elapsed = ?start.elapsed(), "flushed");
+            shorten_bounds(&mut written);
             Ok(written)
         }
         Err(error) => {

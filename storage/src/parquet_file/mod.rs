@@ -38,6 +38,7 @@ pub use inspect::{ColumnReport, FileReport, inspect};
 pub(crate) use leaving::{KEEP_DROPPED, KEEP_DROPPED_IF_SHORT, Leaving};
 pub(crate) use read::unreadable;
 pub use read::{ParquetFile, damage_is_expected};
+pub(crate) use write::shorten_bounds;
 pub use write::{FileWriter, NewFile};
 
 /// All shards together keep this part of the files open that the process may have: connections and logs need theirs, and a log that

@@ -94,6 +94,8 @@ const ROW_GROUP_BYTES: usize = 64 << 20;
 const WAITING_BYTES: usize = 16 << 20;
 /// Bytes of a file's bounds in the manifest.
 const MAX_BOUND_BYTES: usize = 256;
+/// Bytes of the bounds of all files of one flush.
+const EDIT_BOUND_BYTES: usize = 2 << 20;
 
 /// The Parquet side of a file, once its encodings are chosen.
 struct Encoder {
@@ -374,8 +376,8 @@ impl FileWriter {
             tail_checksum,
             min_time: self.times.0,
             max_time: self.times.1,
-            min_key: at_least(std::mem::take(&mut self.keys.0)),
-            max_key: at_most(std::mem::take(&mut self.keys.1)),
+            min_key: at_least(std::mem::take(&mut self.keys.0), MAX_BOUND_BYTES),
+            max_key: at_most(std::mem::take(&mut self.keys.1), MAX_BOUND_BYTES),
             schema_version: self.new.table.version,
             range_version: self.new.range_version,
         };
@@ -506,18 +508,27 @@ fn page_sizes(chunk: &ColumnCloseResult) -> std::result::Result<Vec<u32>, Parque
     Ok((dictionary > 0).then_some(dictionary as u32).into_iter().chain(pages).collect())
 }
 
-/// A bound of at most [`MAX_BOUND_BYTES`] that no key of the file comes before: manifests do not grow with what devices are
-/// called.
-fn at_least(mut smallest: Vec<u8>) -> Vec<u8> {
-    smallest.truncate(MAX_BOUND_BYTES);
+/// Shortens the bounds of an edit's files where they are so many that it would not fit a record of the log. Such files are small, and
+/// reading one in vain costs little.
+pub(crate) fn shorten_bounds(files: &mut [FileMeta]) {
+    let bytes = (EDIT_BOUND_BYTES / (2 * files.len()).max(1)).max(1);
+    for file in files {
+        file.min_key = at_least(std::mem::take(&mut file.min_key), bytes);
+        file.max_key = at_most(std::mem::take(&mut file.max_key), bytes);
+    }
+}
+
+/// A bound of at most so many bytes that no key of the file comes before: manifests do not grow with what devices are called.
+fn at_least(mut smallest: Vec<u8>, bytes: usize) -> Vec<u8> {
+    smallest.truncate(bytes);
     smallest
 }
 
 /// A bound that no key of the file comes after: the next key of so many bytes, where the largest has more.
-fn at_most(mut largest: Vec<u8>) -> Vec<u8> {
-    if largest.len() > MAX_BOUND_BYTES {
+fn at_most(mut largest: Vec<u8>, bytes: usize) -> Vec<u8> {
+    if largest.len() > bytes {
         // Every key begins with the number of its first component, so there is a byte to count up.
-        let last = largest[..MAX_BOUND_BYTES].iter().rposition(|byte| *byte < u8::MAX).unwrap_or(0);
+        let last = largest[..bytes].iter().rposition(|byte| *byte < u8::MAX).unwrap_or(0);
         largest.truncate(last + 1);
         largest[last] = largest[last].saturating_add(1);
     }
@@ -531,10 +542,12 @@ mod tests {
     #[test]
     fn bounds_of_long_keys_are_short_and_hold_them() {
         for key in [vec![1, 7], [&[1u8][..], &[9; 5_000]].concat(), [&[1u8][..], &[255; 5_000]].concat()] {
-            let (min, max) = (at_least(key.clone()), at_most(key.clone()));
-            assert!(min <= key && key <= max, "{min:?} {max:?}");
-            assert!(min.len() <= MAX_BOUND_BYTES && max.len() <= MAX_BOUND_BYTES);
+            for bytes in [1, 20, MAX_BOUND_BYTES] {
+                let (min, max) = (at_least(key.clone(), bytes), at_most(key.clone(), bytes));
+                assert!(min <= key && key <= max, "{min:?} {max:?}");
+                assert!(min.len() <= bytes && max.len() <= bytes);
+            }
         }
-        assert_eq!((at_least(vec![1, 7]), at_most(vec![1, 7])), (vec![1, 7], vec![1, 7]));
+        assert_eq!((at_least(vec![1, 7], 2), at_most(vec![1, 7], 2)), (vec![1, 7], vec![1, 7]));
     }
 }
