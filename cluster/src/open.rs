@@ -26,6 +26,8 @@ use crate::{Result, departed};
 const SHARD_SEGMENT_BYTES: (u64, u64) = (4 << 20, 64 << 20);
 /// No segment is longer than this part of what a flush lets go of: the one that is written stays whole.
 const SEGMENTS_PER_FLUSH: u64 = 2;
+/// Bytes of the entries that a group begins with, at most.
+const FOUNDING_BYTES: usize = 64 << 10;
 /// A founder that is not the first waits so long for the first to found a shard's group before it does so itself.
 const FOUND_ANYWAY: Duration = Duration::from_secs(3);
 
@@ -87,6 +89,10 @@ impl Shared {
             true => Founding::With(founders.clone()),
             false => Founding::Wait,
         };
+        if matches!(founding, Founding::With(_)) && log_of_group.last().is_none() {
+            // A full disk is a reason to open it later; for openraft it would be the end of the group.
+            log_of_group.reserve(FOUNDING_BYTES)?;
+        }
         let network = GroupNetwork { group, peers: self.peers().cloned(), own: OwnMetrics::default() };
         let raft = group::start(&name, node.0, founding, log, machine, network).await?;
         if log_of_group.sole_voter() && store.stats().applied >= log_of_group.last().map(|last| LogIndex(last.index)) {

@@ -12,6 +12,7 @@ mod shared;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use model::ErrorKind;
 use parking_lot::Mutex;
 use storage::wal::Syncer;
 use tokio::runtime::Handle;
@@ -146,7 +147,11 @@ async fn open(options: ClusterOptions, runtimes: Runtimes) -> Result<Arc<Cluster
         tokio::spawn(dead_leaders::watch(Arc::downgrade(&cluster)));
         cluster.wait_for_leaders(LEADERS_TIMEOUT).await;
     } else {
-        cluster.cutoffs.advance().await?;
+        match cluster.cutoffs.advance().await {
+            // On a full disk what is kept can be read all the same.
+            Err(error) if error.kind() == ErrorKind::TryAgain => tracing::warn!(%error, "retention does not move on yet"),
+            advanced => advanced?,
+        }
     }
     tokio::spawn(cluster.cutoffs.clone().keep_moving());
     tracing::info!(

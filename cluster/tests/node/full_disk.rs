@@ -116,3 +116,35 @@ async fn what_a_killed_merge_has_left_gives_its_room_back_without_a_write() {
     write_once_there_is_room(&node, part(&table, 2, "d", &[(2, 2.0)])).await;
     assert_eq!(rows(&node, &table).await, [row("d", 1, 1.0), row("d", 2, 2.0)].into());
 }
+
+#[tokio::test]
+async fn a_shard_that_found_no_room_at_the_first_start_begins_when_there_is_some() {
+    let disk = FaultyDisk::new(9);
+    disk.set_capacity(3 << 20);
+    let (node, table) = start_with_table(&disk).await;
+    disk.set_capacity(u64::MAX);
+    write_once_there_is_room(&node, part(&table, 1, "d", &[(1, 1.0)])).await;
+    assert_eq!(rows(&node, &table).await, [row("d", 1, 1.0)].into());
+}
+
+#[tokio::test]
+async fn a_node_whose_metadata_can_take_nothing_more_starts_and_is_read() {
+    let disk = FaultyDisk::new(10);
+    let (node, table) = start_with_table(&disk).await;
+    node.write(SHARD, part(&table, 1, "d", &[(1, 1.0)])).await.unwrap();
+    node.set_retention(DATABASE, Some(Timestamp::DAY)).await.unwrap();
+    disk.set_capacity(used(&disk));
+    let columns = |n: u32| (0..100).map(|i| NewColumn { name: format!("{n:0200}_{i}").into(), field: Some(ColumnType::F64) }).collect();
+    let mut n = 0;
+    while node.add_columns(DATABASE, vec![(format!("t{n}").into(), columns(n))]).await.is_ok() {
+        n += 1;
+    }
+    while node.create_database(&format!("d{n}"), None, None).await.is_ok() {
+        n += 1;
+    }
+    node.shutdown().await;
+    drop(node);
+    let later = ClusterOptions { clock: Arc::new(|| Timestamp(NOW.0 + Timestamp::DAY / 48)), ..options(&disk) };
+    let node = Cluster::start(later).await.unwrap();
+    assert_eq!(rows(&node, &table).await, [row("d", 1, 1.0)].into());
+}
