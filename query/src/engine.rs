@@ -196,7 +196,7 @@ pub(crate) struct Inner {
 }
 
 impl Engine {
-    /// An engine with a runtime of its own. Empties the spill folder.
+    /// An engine with a runtime of its own. Removes the spill folder of an earlier process.
     pub fn new(cluster: Arc<Cluster>, options: QueryOptions, sources: Sources) -> Result<Arc<Engine>> {
         let failed = |what: &str, e: &dyn std::fmt::Display| Error::Engine { message: format!("could not {what}: {e}") };
         match std::fs::remove_dir_all(&options.spill_dir) {
@@ -205,11 +205,9 @@ impl Engine {
             }
             _ => {}
         }
-        std::fs::create_dir_all(&options.spill_dir)
-            .map_err(|e| failed(&format!("create the spill folder {}", options.spill_dir.display()), &e))?;
         let env = RuntimeEnvBuilder::new()
             .with_memory_pool(Arc::new(Pool::new(options.memory_bytes)))
-            .with_disk_manager_builder(spill::disk(&options)?)
+            .with_disk_manager_builder(spill::disk(&options))
             .build_arc()?;
         // The one store that DataFusion registers by itself: the server's own files.
         env.deregister_object_store(ObjectStoreUrl::local_filesystem().as_ref())?;

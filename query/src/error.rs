@@ -321,7 +321,8 @@ impl From<DataFusionError> for Error {
         // Arrow's own readers and writers carry the spill disk's errors as text.
         if e.to_string().contains("max_temp_directory_size") {
             return Error::OverMemory {
-                message: "what it had to put on disk is over the limit too (setting query_spill_bytes)".to_owned(),
+                message: "what it had to put on disk is over the limit too (setting query_spill_bytes), or the disk is nearly full"
+                    .to_owned(),
             };
         }
         // So are those of whoever reads patterns, and kept as any kind of error.

@@ -45,7 +45,7 @@ pub(super) fn write_node_file(path: &Path, node_id: &str, http: SocketAddr, rpc:
     let written = File::create(&beside).and_then(|mut file| writeln!(file, "{content}")).and_then(|()| std::fs::rename(&beside, path));
     match written {
         // What is kept can be read all the same.
-        Err(error) if error.kind() == std::io::ErrorKind::StorageFull => {
+        Err(error) if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => {
             tracing::warn!(%error, file = %path.display(), "where this node can be reached is not written down");
             Ok(())
         }
