@@ -19,7 +19,7 @@ use crate::log_record::HardState;
 use crate::metadata::{MetadataMachine, State};
 use crate::moves::MoveKind;
 use crate::state_file::{check_state_files, listed, shard_of};
-use crate::{Result, departed};
+use crate::{Error, Result, departed};
 
 /// Where something is wrong with a data directory, and what.
 type Wrong = (PathBuf, String);
@@ -47,6 +47,12 @@ fn look_for_missing(disk: &Arc<dyn Disk>, data_dir: &Path, wrong: &mut Vec<Wrong
     if !has_metadata && (had_metadata || !known.is_empty() || shards.iter().any(|shard| shard.has_log || shard.manifest.is_some())) {
         let what = "its log is missing although it was here: without it no row has a name, and what this node has agreed to is forgotten";
         wrong.push((meta.clone(), what.to_owned()));
+    }
+    if has_metadata
+        && let Ok((machine, _)) = MetadataMachine::open(disk.clone(), meta.join("snapshot"))
+        && let Err(Error::Storage(storage::Error::Corrupt { path, what, .. })) = machine.refuse_gap(purged(&**disk, &meta.join("wal")))
+    {
+        wrong.push((path, what));
     }
     let splitting: BTreeSet<u32> = shards.iter().filter_map(|shard| shard.manifest.as_ref()?.split.as_ref().map(|s| s.child.0)).collect();
     for shard in &shards {
@@ -124,10 +130,7 @@ impl Held {
         if !listed(disk, &replica)? {
             wrong.push((replica, "it is missing: without it the shard's group does not know this replica".to_owned()));
         }
-        // A log that cannot be read is damage that is told elsewhere.
-        let Ok(survey) = wal::survey(disk, &log) else { return Ok(()) };
-        let Some(Ok(hard)) = survey.hard_state.filter(|blob| !blob.is_empty()).map(|blob| HardState::decode(&blob)) else { return Ok(()) };
-        let Some(purged) = hard.purged.map(|id| id.index) else { return Ok(()) };
+        let Some(purged) = purged(disk, &log) else { return Ok(()) };
         let path = data.join(manifest::FILE);
         match &self.manifest {
             None if !self.manifest_is_there => {
@@ -144,6 +147,12 @@ impl Held {
         }
         Ok(())
     }
+}
+
+/// The last entry that the log in a folder has let go of. One that cannot be read is damage that is told elsewhere.
+fn purged(disk: &dyn Disk, dir: &Path) -> Option<u64> {
+    let blob = wal::survey(disk, dir).ok()?.hard_state.filter(|blob| !blob.is_empty())?;
+    HardState::decode(&blob).ok()?.purged.map(|id| id.index)
 }
 
 /// Whether a log was founded in the folder, or holds anything.

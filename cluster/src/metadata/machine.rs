@@ -205,6 +205,15 @@ impl MetadataMachine {
         Ok(())
     }
 
+    /// An error where what was saved does not reach the last entry that the log has let go of.
+    pub(crate) fn refuse_gap(&self, purged: Option<u64>) -> Result<()> {
+        let Some(purged) = purged.filter(|purged| self.next() <= *purged) else { return Ok(()) };
+        let what = format!(
+            "it is missing or too old: the log begins after entry {purged}, and nothing else has the databases and tables of before"
+        );
+        Err(storage::Error::Corrupt { path: self.path.clone(), at: 0, what }.into())
+    }
+
     fn next(&self) -> u64 {
         self.applied.as_ref().map_or(0, |id| id.index + 1)
     }

@@ -96,7 +96,9 @@ impl Shared {
                 (shared.me.id.0, shared.founding_replica(GroupId::Metadata, shared.me.id)),
                 told,
             )?;
-            Ok((log, MetadataMachine::open(shared.options.disk.clone(), dir.join("snapshot"))?))
+            let (machine, shown) = MetadataMachine::open(shared.options.disk.clone(), dir.join("snapshot"))?;
+            machine.refuse_gap(log.log().purged())?;
+            Ok((log, (machine, shown)))
         })
         .await?;
         // Once there is a log and before it holds a vote: a crash in between leaves one that nobody counts on.

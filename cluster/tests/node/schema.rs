@@ -61,6 +61,15 @@ async fn the_catalog_survives_restarts_and_a_log_that_was_let_go_of() {
     assert!(saved, "2,100 entries do not all stay in the log");
     let database = node.catalog().database(DATABASE).unwrap().clone();
     assert_eq!((&*database.routing_tag, database.retention_ns), ("host", Some(5)));
+
+    node.shutdown().await;
+    let snapshot = PathBuf::from("/data/meta/snapshot");
+    disk.remove(&snapshot).unwrap();
+    let wrong = cluster::check_data_dir(&options(&disk).disk, &options(&disk).data_dir);
+    assert!(matches!(&wrong[..], [(path, what)] if *path == snapshot && what.contains("it is missing")), "{wrong:?}");
+    let Err(error) = Cluster::start(options(&disk)).await else { panic!("it starts without what the log has let go of") };
+    assert!(error.to_string().contains("meta/snapshot"), "{error}");
+    assert!(disk.files().iter().all(|(path, _)| *path != snapshot), "no empty one is put in its place");
 }
 
 #[tokio::test]
