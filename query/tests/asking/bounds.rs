@@ -638,3 +638,18 @@ async fn an_answer_that_nobody_reads_holds_no_file_past_its_deadline_or_a_kill()
     }
     node.cluster.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_instant_of_many_devices_takes_the_memory_of_its_own_texts() {
+    let node = Node::with(|options| options.memory_bytes = 32 << 20).await;
+    let text = |n: u128| format!("{:032x}", n.wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835));
+    let line = |n: u128| format!("t,device_id=d{} s=\"{}\" {}\n", n / 100, text(n), n % 100);
+    node.write(&(0..60_000).map(line).collect::<String>()).await;
+    let largest = (0..600).map(|device| text(device * 100 + 50)).max().unwrap();
+    for upkeep in ["FLUSH", "COMPACT"] {
+        node.ask(upkeep).await;
+        let answer = node.ask("SELECT max(s) AS s FROM t WHERE time = '1970-01-01T00:00:00.000000050Z'").await;
+        assert_eq!(answer, format!("s\n{largest}\n"), "after {upkeep}");
+    }
+    node.cluster.shutdown().await;
+}

@@ -32,7 +32,7 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use super::pages::{self, Page};
 use super::prune::{self, Wanted};
-use crate::batch_bytes::{VALUE_BYTES, batch_rows};
+use crate::batch_bytes::{VALUE_BYTES, batch_rows, trimmed};
 use crate::disk::{Disk, ReadAt};
 use crate::manifest::FileMeta;
 use crate::scan::{Rows, ScanColumn, ScanRequest, TagFilter, schema_of};
@@ -274,6 +274,7 @@ impl ParquetFile {
         let failed = Arc::new(Mutex::new(None));
         let reader = CheckedReader { file: self.clone(), failed: failed.clone(), stopped: request.stopped.clone() };
         let parquet_schema = metadata.file_metadata().schema_descr();
+        let has_other_times = self.min_time < *request.times.start() || self.max_time > *request.times.end();
         let decoded = guarded(&self.path, 0, || {
             let mut builder = ParquetRecordBatchReaderBuilder::new_with_metadata(reader, self.arrow.clone())
                 .with_projection(ProjectionMask::leaves(parquet_schema, projected.iter().copied()))
@@ -285,7 +286,7 @@ impl ParquetFile {
             for (leaf, filter) in &wanted.tags {
                 predicates.push(tag_predicate(ProjectionMask::leaves(parquet_schema, [*leaf]), filter));
             }
-            if self.min_time < *request.times.start() || self.max_time > *request.times.end() {
+            if has_other_times {
                 predicates.push(time_predicate(ProjectionMask::leaves(parquet_schema, [time_leaf]), request.times.clone()));
             }
             if !predicates.is_empty() {
@@ -298,7 +299,9 @@ impl ParquetFile {
             (Err(_), Some(error)) | (Err(error), None) => return Err(error),
         };
         let schema = schema_of(&request.table, &request.projection);
-        Ok(Box::new(FileRows { file: self.clone(), decoded: Some(decoded), failed, schema, sources }))
+        let rows = FileRows { file: self.clone(), decoded: Some(decoded), failed, schema, sources };
+        // A few rows of a page keep all of it alive, and the decoder names it anew for each run of them: it would be counted as often.
+        Ok(if has_other_times || !wanted.tags.is_empty() { Box::new(rows.map(|batch| batch.map(trimmed))) } else { Box::new(rows) })
     }
 }
 
