@@ -267,10 +267,7 @@ impl Shard {
                 let newest = Some(rows.schema_version());
                 return Some(Err(Error::StaleSchema { table: schema.name.clone(), asked: schema.version, newest }));
             }
-            let mut request = whole(schema);
-            if let Some(&cutoff) = view.cutoffs.get(&schema.database.0) {
-                request.times = cutoff..=i64::MAX;
-            }
+            let request = kept(&view, schema);
             let sorted = rows.sorted(&request);
             (sorted.len() > 0).then(|| {
                 Ok(FlushTable { database: database.name.clone(), schema: schema.clone(), days: rows.days(), rows: sorted.read(&request) })
@@ -490,4 +487,10 @@ fn misfit(why: String) -> Error {
 
 fn whole(table: &Arc<TableSchema>) -> ScanRequest {
     ScanRequest::whole(table, UPKEEP_BATCH_ROWS)
+}
+
+/// The rows of a table that retention has left.
+fn kept(view: &View, table: &Arc<TableSchema>) -> ScanRequest {
+    let cutoff = view.cutoffs.get(&table.database.0).copied().unwrap_or(i64::MIN);
+    ScanRequest { times: cutoff..=i64::MAX, ..whole(table) }
 }

@@ -8,7 +8,7 @@ use arrow::array::Array;
 use model::{Catalog, TableId};
 
 use super::state::Sealed;
-use super::{Shard, UPKEEP_BATCH_ROWS, whole};
+use super::{Shard, UPKEEP_BATCH_ROWS, kept, whole};
 use crate::Result;
 use crate::key_columns::KeyColumns;
 use crate::last_rows::TableLastRows;
@@ -138,7 +138,8 @@ impl Shard {
                 after.insert(id, None);
                 continue;
             }
-            let request = whole(schema);
+            // Series that have expired leave: where devices come and go they would soon be all that fits.
+            let request = kept(view, schema);
             let known = view.last_rows.get(id).map(|known| known.read(&request));
             let sources = known.into_iter().chain([rows.newest(&request).read(&request)]).collect();
             let merged = merge(schema, &request.projection, &request.projection, sources, UPKEEP_BATCH_ROWS);

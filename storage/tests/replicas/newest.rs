@@ -122,3 +122,16 @@ fn the_newest_rows_of_many_silent_devices_are_found_without_reading_all_that_the
     let newest = shard.view().latest(&everything()).unwrap().expect("they are at hand");
     assert_eq!(newest.iter().map(|batch| batch.num_rows()).sum::<usize>(), SILENT + 1);
 }
+
+#[test]
+fn series_that_have_expired_leave_the_newest_rows_with_the_next_flush() {
+    let shard = with_many_devices(&FaultyDisk::new(1));
+    let edit = flushed(&[&shard], 3, &write(2, 1, &rows("stays", 2..3, 1)));
+    apply(&shard, 5, &Entry::Manifest(edit));
+    apply(&shard, 6, &Entry::Retention { database: everything().table.database, cutoff: model::Timestamp(START + HOUR) });
+    let edit = flushed(&[&shard], 7, &write(3, 1, &rows("comes", 3..4, 1)));
+    apply(&shard, 9, &Entry::Manifest(edit));
+    let view = shard.view();
+    assert_eq!(view.latest(&everything()).unwrap().unwrap().iter().map(|batch| batch.num_rows()).sum::<usize>(), 2);
+    assert_eq!(view.latest_bytes(&everything()), 2 * view.latest_bytes(&everything_of("stays".to_owned())));
+}
