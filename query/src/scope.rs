@@ -90,6 +90,8 @@ pub(crate) struct Scope {
     /// Whether scans say in which order their rows come. Not below window functions: DataFusion turns those round that want the
     /// opposite order, and of some gives the values of the order that they then have.
     pub declares_order: AtomicBool,
+    /// The columns by which it sorts rows of tables first: their scans keep their order, however many files that merges.
+    pub sorts_by: Mutex<BTreeSet<String>>,
     /// Why a node has not taken its part of the plan.
     pub plan_refused: SetOnce<Told>,
     /// Which node reads which shard.
@@ -153,6 +155,7 @@ impl Scope {
             now: setting.now,
             batch_rows: setting.batch_rows,
             declares_order: AtomicBool::new(true),
+            sorts_by: Mutex::default(),
             placement: ArcSwap::from_pointee(setting.placement),
             visiting: false,
             guests: AtomicUsize::new(1),
@@ -185,6 +188,7 @@ impl Scope {
             now: head.now,
             batch_rows: head.batch_rows,
             declares_order: AtomicBool::new(true),
+            sorts_by: Mutex::default(),
             placement: ArcSwap::from_pointee(Placement::nowhere(cluster.node_id())),
             cluster,
             visiting: true,

@@ -2,16 +2,16 @@
 //!
 //! Subqueries that stand for one value are asked first, and that value takes their place.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use datafusion::catalog::cte_worktable::CteWorkTable;
-use datafusion::common::tree_node::TreeNodeRecursion;
+use datafusion::common::tree_node::{TreeNode, TreeNodeRecursion};
 use datafusion::common::{ParamValues, ScalarValue};
 use datafusion::datasource::source_as_provider;
 use datafusion::execution::session_state::SessionState;
-use datafusion::logical_expr::{LogicalPlan, LogicalPlanBuilder};
+use datafusion::logical_expr::{Expr, LogicalPlan, LogicalPlanBuilder};
 use datafusion::physical_plan::ExecutionPlan;
 use datafusion::sql::parser::{DFParserBuilder, Statement};
 use datafusion::sql::sqlparser::ast;
@@ -42,6 +42,7 @@ impl Question {
         limits::check_plan(&plan)?;
         allowed::check(&plan)?;
         scope.declares_order.store(!has_windows(&plan)?, Ordering::Relaxed);
+        *scope.sorts_by.lock() = sorts_by(&plan)?;
         let plan = match self.options.parameters.is_empty() {
             true => plan,
             false => plan.with_param_values(values(&self.options.parameters))?,
@@ -116,6 +117,21 @@ fn has_windows(plan: &LogicalPlan) -> Result<bool> {
         Ok(if found { TreeNodeRecursion::Stop } else { TreeNodeRecursion::Continue })
     })?;
     Ok(found)
+}
+
+/// The columns by which a plan, or a subquery in it, first sorts rows that are no groups.
+fn sorts_by(plan: &LogicalPlan) -> Result<BTreeSet<String>> {
+    let mut names = BTreeSet::new();
+    plan.apply_with_subqueries(|step| {
+        if let LogicalPlan::Sort(sort) = step
+            && let Some(Expr::Column(first)) = sort.expr.first().map(|by| &by.expr)
+            && !sort.input.exists(|below| Ok(matches!(below, LogicalPlan::Aggregate(_) | LogicalPlan::Distinct(_))))?
+        {
+            names.insert(first.name.clone());
+        }
+        Ok(TreeNodeRecursion::Continue)
+    })?;
+    Ok(names)
 }
 
 /// Whether a part of a recursive query reads what the recursion has given so far, which is not there outside of it.

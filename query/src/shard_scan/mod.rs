@@ -45,6 +45,9 @@ use crate::table::Which;
 
 use self::read::Read;
 
+/// Columns of files that a scan decodes at once for an order which nobody has asked for: a few hundred MB.
+const MAX_DECODERS: usize = 1_024;
+
 /// Rows read, as the plan's figures name them.
 pub(crate) const ROWS_SCANNED: &str = "rows_scanned";
 /// How old the rows of a stale read may be.
@@ -97,12 +100,13 @@ impl ShardScanExec {
         shards: Vec<ShardId>,
     ) -> Result<ShardScanExec> {
         let versions = scope.versions(&shards);
-        let mut rows = Vec::with_capacity(shards.len());
+        let (mut rows, mut decoders) = (Vec::with_capacity(shards.len()), 0);
         for &shard in &shards {
             let here = scope.placement().node_of(shard) == Some(scope.placement().me());
             rows.push(match scope.shortcuts {
                 Shortcuts::On if here => {
                     let point = scope.read_point(shard, versions.get(&shard).copied()).await.map_err(Error::inside)?;
+                    decoders += point.as_ref().map_or(0, |point| point.view.decoders(&request));
                     point.map(|point| point.view.estimate(&request)).filter(|rows| *rows < u64::MAX)
                 }
                 _ => None,
@@ -123,7 +127,13 @@ impl ShardScanExec {
             sweep: None,
             wanted: Wanted::default(),
         };
-        Ok(ShardScanExec::of(parts, scope.cluster.clone()))
+        let scan = ShardScanExec::of(parts, scope.cluster.clone());
+        let is_asked_for = || scan.parts.request.table.tags().first().is_some_and(|tag| scope.sorts_by.lock().contains(&*tag.name));
+        // In the order of series all days are read at once; without it one after the other.
+        Ok(match decoders > MAX_DECODERS && !scan.may_go_by_time() && !is_asked_for() {
+            true => ShardScanExec::of(ScanParts { ordered: false, ..scan.parts }, scan.cluster),
+            false => scan,
+        })
     }
 
     /// The scan of these parts.

@@ -68,6 +68,26 @@ async fn days_are_merged_only_where_the_order_of_series_is_told() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn very_many_columns_of_days_are_merged_only_where_the_order_of_series_is_asked_for() {
+    let node = Node::made(Made { name: "n1".to_owned(), shards: 1, peers: None, seed: 7 }, |_| {}).await;
+    let fields = (0..200).map(|i| format!("f{i}=1")).collect::<Vec<_>>().join(",");
+    let day = |day: i64| ["a", "b"].map(|device| format!("w,device_id={device} {fields} {}\n", day * 86_400_000_000_000)).concat();
+    node.write(&(0..6).map(day).collect::<String>()).await;
+    node.ask("COMPACT").await;
+    for (sql, devices) in [
+        ("SELECT device_id, f1 FROM w", "aaaaaabbbbbb"),
+        ("SELECT * FROM w", "abababababab"),
+        ("SELECT * FROM w ORDER BY device_id, time", "aaaaaabbbbbb"),
+    ] {
+        let answer = node.ask(sql).await;
+        assert_eq!(answer.lines().skip(1).flat_map(|row| row.matches(['a', 'b'])).collect::<String>(), devices, "{sql}");
+    }
+    let plan = plan(&node, "EXPLAIN SELECT * FROM w ORDER BY device_id NULLS FIRST").await;
+    assert!(!plan.contains("SortExec"), "{plan}");
+    node.cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn groups_are_made_by_stretches_of_the_rows_that_a_scan_gives() {
     let node = filled().await;
     for (sql, by_stretches) in [

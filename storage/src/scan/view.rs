@@ -145,6 +145,11 @@ impl View {
         files + in_memory.filter(|rows| rows.may_match(&request)).map(|rows| rows.rows() as u64).sum::<u64>()
     }
 
+    /// How many columns of files [`scan`](View::scan) decodes at once at most: each holds a page and a decompressor, some hundred KB.
+    pub fn decoders(&self, request: &ScanRequest) -> usize {
+        self.visible(request).map_or(0, |request| self.files_for(&request).count() * for_merge(&request).projection.len())
+    }
+
     /// About how many bytes [`scan`](View::scan) holds besides the batches that it has given, from statistics alone: the order
     /// of what is in memory, and a batch of each source of the largest group that is merged. Nothing for a request that a
     /// scan refuses.
