@@ -1,5 +1,7 @@
 //! Some rows of one table as columns, in order of arrival.
 
+use std::ops::Range;
+
 use model::{Bitmap, ColumnId, FieldColumn, PointBatch, Values};
 
 /// Rows that a chunk may have: a row's address is its chunk's number and 13 bits.
@@ -7,7 +9,14 @@ pub(super) const CHUNK_ROWS: usize = 1 << ROW_BITS;
 /// A chunk with fewer rows is copied when a reader holds it and the writer goes on; a larger one is left as it is.
 pub(super) const COPY_ROWS: usize = 512;
 
+/// Chunks that a table may have.
+pub(super) const MAX_CHUNKS: usize = 1 << (32 - ROW_BITS);
+
 const ROW_BITS: u32 = 13;
+
+/// Absent values that any chunk may fill its columns up with, and how many more for each value that is there.
+const FREE_PADDING: usize = 4_096;
+const PADDING_PER_VALUE: usize = 16;
 
 /// Where a row is: chunk and place in it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,7 +24,7 @@ pub(super) struct RowAddress(u32);
 
 impl RowAddress {
     pub(super) fn new(chunk: usize, row: usize) -> RowAddress {
-        debug_assert!(row < CHUNK_ROWS && chunk < 1 << (32 - ROW_BITS));
+        debug_assert!(row < CHUNK_ROWS && chunk < MAX_CHUNKS);
         RowAddress((chunk as u32) << ROW_BITS | row as u32)
     }
 
@@ -39,16 +48,30 @@ pub(super) struct Chunk {
     min_time: i64,
     max_time: i64,
     bytes: usize,
+    /// About how many values are there.
+    values: usize,
+    /// Absent values that columns were filled up with, because the rows of other batches lack them.
+    padding: usize,
 }
 
 impl Default for Chunk {
     fn default() -> Chunk {
-        Chunk { series: Vec::new(), times: Vec::new(), columns: Vec::new(), min_time: i64::MAX, max_time: i64::MIN, bytes: 0 }
+        Chunk {
+            series: Vec::new(),
+            times: Vec::new(),
+            columns: Vec::new(),
+            min_time: i64::MAX,
+            max_time: i64::MIN,
+            bytes: 0,
+            values: 0,
+            padding: 0,
+        }
     }
 }
 
 impl Chunk {
-    /// A chunk that goes on after a full one: it has room for as many rows, so that nothing is copied while it grows.
+    /// A chunk that goes on after a full one: it has room for as many rows in the columns that most had, so that nothing is copied
+    /// while it grows.
     pub(super) fn after(full: &Chunk) -> Chunk {
         let column = |c: &FieldColumn| {
             let mut values = Values::with_room(c.values.kind(), CHUNK_ROWS);
@@ -60,14 +83,22 @@ impl Chunk {
         Chunk {
             series: Vec::with_capacity(CHUNK_ROWS),
             times: Vec::with_capacity(CHUNK_ROWS),
-            columns: full.columns.iter().map(column).collect(),
+            columns: full.columns.iter().filter(|c| c.values.len() > CHUNK_ROWS / 2).map(column).collect(),
             ..Chunk::default()
         }
     }
 
-    /// Appends the rows `start..end` of a batch; `numbers` are its series' numbers in the table.
-    pub(super) fn append(&mut self, batch: &PointBatch, numbers: &[u32], start: usize, end: usize) {
+    /// Whether so many values of a batch may join it: not where its columns would become nearly all absent values.
+    pub(super) fn stays_dense_with(&self, batch: &PointBatch, values: usize) -> bool {
+        let allowed = (FREE_PADDING + PADDING_PER_VALUE * (self.values + values)).saturating_sub(self.padding);
+        let lacking = |from: &FieldColumn| self.rows() - self.column(from.id).map_or(0, |column| column.values.len());
+        self.rows() * batch.columns.len() <= allowed || batch.columns.iter().map(lacking).sum::<usize>() <= allowed
+    }
+
+    /// Appends the rows `start..end` of a batch, which have about so many values; `numbers` are its series' numbers in the table.
+    pub(super) fn append(&mut self, batch: &PointBatch, numbers: &[u32], Range { start, end }: Range<usize>, values: usize) {
         let rows_before = self.rows();
+        self.values += values;
         self.series.extend(batch.row_series[start..end].iter().map(|&s| numbers[s as usize]));
         let times = &batch.times[start..end];
         self.times.extend_from_slice(times);
@@ -79,10 +110,12 @@ impl Chunk {
                 Some(column) if column.id == from.id => i,
                 _ => self.columns.iter().position(|c| c.id == from.id).unwrap_or_else(|| {
                     self.columns.push(FieldColumn { id: from.id, values: Values::new(from.values.kind()), valid: None });
+                    self.bytes += size_of::<FieldColumn>();
                     self.columns.len() - 1
                 }),
             };
             let column = &mut self.columns[place];
+            self.padding += rows_before - column.values.len();
             self.bytes += pad(column, rows_before);
             self.bytes += column.values.extend_range(&from.values, start, end);
             match (&mut column.valid, &from.valid) {
@@ -124,8 +157,17 @@ impl Chunk {
         self.bytes
     }
 
-    pub(super) fn column(&self, id: ColumnId) -> Option<&FieldColumn> {
+    fn column(&self, id: ColumnId) -> Option<&FieldColumn> {
         self.columns.iter().find(|c| c.id == id)
+    }
+
+    /// Where a field stands among its columns.
+    pub(super) fn place_of(&self, id: ColumnId) -> Option<u16> {
+        self.columns.iter().position(|c| c.id == id).map(|place| place as u16)
+    }
+
+    pub(super) fn column_at(&self, place: u16) -> &FieldColumn {
+        &self.columns[usize::from(place)]
     }
 }
 

@@ -10,6 +10,8 @@
 //!                  └── chunks        columns of up to 8,192 rows: series number, time, fields
 //! ```
 //!
+//! Rows with quite other fields than those before them begin a new chunk: memory follows the values, not rows times columns.
+//!
 //! It does not know the log, files or retries. Its bytes are counted, and bounded by whoever seals it.
 
 mod chunk;
@@ -20,9 +22,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use hashbrown::HashMap;
-use model::{PointBatch, TableId, Timestamp};
+use model::{Bitmap, PointBatch, TableId, Timestamp};
 
-use self::chunk::{CHUNK_ROWS, COPY_ROWS, Chunk};
+use self::chunk::{CHUNK_ROWS, COPY_ROWS, Chunk, MAX_CHUNKS};
 use self::series::{KeyBlock, SeriesIndex};
 pub(crate) use self::sorted::Sorted;
 
@@ -130,23 +132,28 @@ impl TableRows {
 
     fn append(&mut self, batch: &PointBatch, numbers: &[u32]) {
         self.schema_version = self.schema_version.max(batch.schema_version);
+        let values: usize = batch.columns.iter().map(|column| column.valid.as_ref().map_or(batch.rows(), Bitmap::count)).sum();
+        let values_of_row = values.div_ceil(batch.rows().max(1));
         let mut start = 0;
         while start < batch.rows() {
-            let chunk = self.open_chunk();
+            let chunk = self.open_chunk(batch, batch.rows() - start, values_of_row);
             let end = batch.rows().min(start + CHUNK_ROWS - chunk.rows());
             let before = chunk.bytes();
-            chunk.append(batch, numbers, start, end);
+            chunk.append(batch, numbers, start..end, (end - start) * values_of_row);
             self.bytes += chunk.bytes() - before;
             self.rows += end - start;
             start = end;
         }
     }
 
-    /// The chunk at the end, if it has room and can be written to, otherwise a new one.
-    fn open_chunk(&mut self) -> &mut Chunk {
+    /// The chunk at the end, if it has room for some of so many rows of a batch and can be written to, otherwise a new one.
+    fn open_chunk(&mut self, batch: &PointBatch, rows: usize, values_of_row: usize) -> &mut Chunk {
+        let are_many = self.chunks.len() >= MAX_CHUNKS / 2;
         let usable = self.chunks.last_mut().is_some_and(|last| {
+            let room = CHUNK_ROWS - last.rows();
+            let fits = room > 0 && (are_many || last.stays_dense_with(batch, rows.min(room) * values_of_row));
             // A reader holds the chunk: a small one is copied, a large one stays as it is.
-            last.rows() < CHUNK_ROWS && (last.rows() < COPY_ROWS || Arc::get_mut(last).is_some())
+            fits && (last.rows() < COPY_ROWS || Arc::get_mut(last).is_some())
         });
         if !usable {
             let next = match self.chunks.last() {

@@ -66,6 +66,44 @@ fn bytes_and_rows_are_counted_until_their_table_is_dropped() {
     assert_eq!(rows_of(&memtable.capture()), 1);
 }
 
+/// One row with a value in each of these columns.
+fn row_of(time: i64, columns: std::ops::Range<u16>) -> PointBatch {
+    let column = |id| FieldColumn { id: ColumnId(id), values: Values::I64([time].into_iter().collect()), valid: None };
+    PointBatch { columns: columns.map(column).collect(), ..batch("d", time..time + 1) }
+}
+
+#[test]
+fn a_wide_row_takes_no_room_in_the_rows_before_it_and_after_it() {
+    let mut memtable = Memtable::default();
+    let rows = CHUNK_ROWS as i64;
+    memtable.insert(&batch("d", 0..rows - 1));
+    memtable.insert(&row_of(rows, 1..1_000));
+    memtable.insert(&batch("d", rows + 1..3 * rows));
+    assert!(memtable.bytes() < 1 << 20, "{} bytes", memtable.bytes());
+    let last = memtable.capture()[&TableId(1)].chunks.last().unwrap().clone();
+    assert_eq!((last.place_of(ColumnId(1)), last.place_of(ColumnId(2))), (Some(0), None));
+}
+
+#[test]
+fn rows_that_each_have_another_field_take_no_room_for_all_fields() {
+    let mut memtable = Memtable::default();
+    let field = |time: i64| 1 + (time % 900) as u16;
+    (0..20_000).for_each(|time| memtable.insert(&row_of(time, field(time)..field(time) + 1)));
+    assert!(memtable.bytes() < 20_000 * 700, "{} bytes", memtable.bytes());
+    let request = request(1_000);
+    let batches = memtable.capture()[&TableId(1)].sorted(&request).read(&request).map(Result::unwrap);
+    let w: Vec<i64> = batches.flat_map(|batch| batch.column(3).as_primitive::<Int64Type>().iter().flatten().collect::<Vec<_>>()).collect();
+    assert_eq!(w, (1..20_000).step_by(900).collect::<Vec<_>>());
+}
+
+#[test]
+fn rows_of_a_few_kinds_share_their_chunks() {
+    let mut memtable = Memtable::default();
+    let first = |time: i64| 1 + 10 * (time % 10) as u16;
+    (0..CHUNK_ROWS as i64).for_each(|time| memtable.insert(&row_of(time, first(time)..first(time) + 10)));
+    assert_eq!(memtable.capture()[&TableId(1)].chunks.len(), 1);
+}
+
 #[test]
 fn days_are_counted_and_series_come_in_order_of_key() {
     let mut memtable = Memtable::default();

@@ -10,7 +10,7 @@ use arrow::buffer::{BooleanBuffer, NullBuffer, ScalarBuffer};
 use arrow::compute::take;
 use arrow::datatypes::{ArrowPrimitiveType, Float64Type, Int64Type, SchemaRef, UInt64Type};
 use model::point::KeyTags;
-use model::{ColumnId, ColumnKind, ColumnType, FieldColumn, Values};
+use model::{ColumnKind, ColumnType, FieldColumn, Values};
 
 use super::Sorted;
 use crate::Result;
@@ -32,7 +32,7 @@ impl Sorted {
     fn column(&self, request: &ScanRequest, column: ScanColumn) -> Source {
         let ScanColumn::Column(id) = column else { return Source::Time };
         match request.table.column_by_id(id).expect("a request names columns of its own table").kind {
-            ColumnKind::Field(kind) => Source::Field(id, kind),
+            ColumnKind::Field(kind) => Source::Field(self.table.chunks.iter().map(|chunk| chunk.place_of(id)).collect(), kind),
             ColumnKind::Tag { position } => {
                 let values = self.runs.iter().map(|&(s, _)| {
                     KeyTags::new(series::key(&self.table.keys, s)).nth(position as usize).and_then(|tag| tag.expect("keys are whole"))
@@ -49,7 +49,8 @@ enum Source {
     Time,
     /// The tag's value in each run.
     Tag(StringViewArray),
-    Field(ColumnId, ColumnType),
+    /// Its place among the columns of each chunk.
+    Field(Vec<Option<u16>>, ColumnType),
 }
 
 /// The batches of one read.
@@ -95,7 +96,7 @@ impl SortedRows {
                     Arc::new(TimestampNanosecondArray::new(times.into(), None)) as ArrayRef
                 }
                 Source::Tag(values) => take(values, &runs, None).expect("every run has a value"),
-                Source::Field(id, kind) => self.field(*id, *kind, start, end),
+                Source::Field(places, kind) => self.field(places, *kind, start, end),
             })
             .collect();
         self.at = end;
@@ -127,9 +128,10 @@ impl SortedRows {
         UInt32Array::new(runs.into(), None)
     }
 
-    fn field(&self, id: ColumnId, kind: ColumnType, start: usize, end: usize) -> ArrayRef {
+    fn field(&self, places: &[Option<u16>], kind: ColumnType, start: usize, end: usize) -> ArrayRef {
         let chunks = &self.sorted.table.chunks;
-        let parts: Vec<Option<&FieldColumn>> = chunks.iter().map(|c| c.column(id)).collect();
+        let parts: Vec<Option<&FieldColumn>> =
+            chunks.iter().zip(places).map(|(chunk, place)| place.map(|at| chunk.column_at(at))).collect();
         // Devices mostly send all their fields: then nothing is asked row by row.
         let whole = (chunks.iter().zip(&parts)).all(|(c, part)| part.is_some_and(|p| p.valid.is_none() && p.values.len() == c.rows()));
         let picked = match &self.sorted.identities {
