@@ -130,7 +130,7 @@ impl Shard {
         sealed: &Sealed,
         catalog: &Catalog,
     ) -> Result<HashMap<TableId, Option<Arc<TableLastRows>>>> {
-        let mut after = HashMap::new();
+        let (mut after, mut room) = (HashMap::new(), self.options.last_rows_bytes);
         for (&id, rows) in sealed.tables.iter() {
             let Some((_, schema)) = catalog.table(id) else { continue };
             let has_others_series = view.range.is_narrower_than(sealed.range_version);
@@ -143,7 +143,9 @@ impl Shard {
             let known = view.last_rows.get(id).map(|known| known.read(&request));
             let sources = known.into_iter().chain([rows.newest(&request).read(&request)]).collect();
             let merged = merge(schema, &request.projection, &request.projection, sources, UPKEEP_BATCH_ROWS);
-            after.insert(id, TableLastRows::of(schema, merged, self.options.last_rows_bytes)?.map(Arc::new));
+            let newest = TableLastRows::of(schema, merged, room)?;
+            room = room.saturating_sub(newest.as_ref().map_or(0, TableLastRows::bytes));
+            after.insert(id, newest.map(Arc::new));
         }
         Ok(after)
     }
