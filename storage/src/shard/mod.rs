@@ -314,7 +314,10 @@ impl Shard {
             // Whoever asks for all is told what cannot be read, or does not fit.
             Eagerness::UntilEachRowStandsOnce { .. } => Obstacles::default(),
         };
-        let Some(plan) = compaction::plan(files, &view.cutoffs, &view.range, table, eagerness, &obstacles) else { return Ok(None) };
+        let Some(plan) = compaction::plan(files, &view.cutoffs, &view.range, table, eagerness, &obstacles) else {
+            // Whoever reads the folder after the last merge finds each row once.
+            return self.tidy_now().map(|()| None);
+        };
         let (database, schema) = catalog.table(plan.table).expect("only files of known tables were offered");
         let cutoff = Timestamp(view.cutoffs.get(&database.id.0).copied().unwrap_or(i64::MIN));
         let edit = compaction::compact(&self.parquet, &plan, database.name.clone(), schema, cutoff, view.range)?;
@@ -442,8 +445,13 @@ impl Shard {
     }
 
     /// Saves what is not saved yet and removes files that nothing needs any more. `flush` and `compact` begin with it; a
-    /// replica that does neither calls it now and then, and after each edit.
+    /// replica that does neither calls it now and then, and after each edit. A large manifest that lacks only merges is left to a later call.
     pub fn tidy(&self) -> Result<()> {
+        let may_wait = self.state.lock().save_may_wait(Instant::now());
+        if may_wait && self.free_bytes() >= SHORT_OF_ROOM_BYTES { Ok(()) } else { self.tidy_now() }
+    }
+
+    fn tidy_now(&self) -> Result<()> {
         let saved = self.save();
         // Also where there is no room for another manifest: what the one on disk does not name makes room.
         self.remove_unneeded();

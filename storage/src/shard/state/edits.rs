@@ -103,7 +103,8 @@ impl State {
             behind.edits += 1;
             self.release(&left, Leaving::compacted);
         } else {
-            self.unsaved = true;
+            let is_merge = matches!(edit, ManifestEdit::Compact { .. });
+            self.unsaved = self.unsaved.max(if is_merge { Unsaved::Merges } else { Unsaved::More });
             let files = edit.files().iter().map(|file| match self.unnamed.remove(&file.path) {
                 Some(here) => here.file,
                 None => Arc::new(file.clone()),
@@ -187,7 +188,7 @@ impl State {
             let covered = self.covered().count();
             self.sealed.drain(..covered);
             self.replace_live();
-            self.unsaved = true;
+            self.unsaved = Unsaved::More;
         }
     }
 
@@ -216,7 +217,7 @@ impl State {
         self.saved_dropped.clone_from(&manifest.dropped_files);
         self.manifest = manifest;
         self.replace_live();
-        self.unsaved = false;
+        self.unsaved = Unsaved::Nothing;
         self.saved = flushed;
     }
 
@@ -278,7 +279,7 @@ impl State {
     /// Paths of files that can be removed: no manifest on disk names them, no edit to come can, no view reads them.
     /// Files that were dropped are kept for so long.
     pub(in crate::shard) fn sweep(&mut self, now: Instant, keep_dropped: Duration) -> Vec<String> {
-        let is_saved = !self.unsaved && !self.saving && self.behind.is_none();
+        let is_saved = self.unsaved == Unsaved::Nothing && !self.saving && self.behind.is_none();
         // A shard that was split off and is not founded yet begins with its files, dropped or not.
         let begins = |path: &str| self.manifest.split.as_ref().is_some_and(|split| split.manifest.files.contains_key(path));
         // There may be no room for a newer manifest, or for the files that are missing: these make some.

@@ -34,6 +34,22 @@ use crate::scan::view::{InMemory, LiveFiles};
 /// within minutes or asks again.
 const KEEP_ORPHANS: Duration = Duration::from_secs(3600);
 
+/// Bytes of a manifest that is saved after each merge. Of larger ones so many are written in a second, if merges are all that is new,
+/// but each within a minute: the log has the edits, and their inputs stay meanwhile.
+const SMALL_MANIFEST_BYTES: usize = 256 << 10;
+const MANIFEST_BYTES_PER_S: usize = 1 << 20;
+const LONGEST_UNSAVED: Duration = Duration::from_secs(60);
+/// About how many bytes of a manifest a file takes.
+const FILE_BYTES: usize = 512;
+
+/// What the manifest on disk lacks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Unsaved {
+    Nothing,
+    Merges,
+    More,
+}
+
 /// A memtable that was closed at an index, and the rest of the state as of that index.
 #[derive(Clone, Debug)]
 pub(super) struct Sealed {
@@ -116,9 +132,10 @@ pub(super) struct State {
     log_end: Option<LogIndex>,
     /// When that was first seen to be applied.
     replayed_since: Option<Instant>,
-    /// Whether the manifest on disk is older than this one.
-    unsaved: bool,
-    /// Whether it will not be any more once a save that has begun has ended.
+    unsaved: Unsaved,
+    /// When the last save ended.
+    saved_at: Option<Instant>,
+    /// Whether the manifest on disk is older than one whose save has begun.
     saving: bool,
     /// Whether it only lacks how long dropped files were kept.
     hours_unsaved: bool,
@@ -157,7 +174,8 @@ impl State {
             replayed: false,
             log_end: None,
             replayed_since: None,
-            unsaved: false,
+            unsaved: Unsaved::Nothing,
+            saved_at: None,
             saving: false,
             hours_unsaved: false,
             saved: flushed,
@@ -209,7 +227,7 @@ impl State {
             if manifest.as_of.max(manifest.split_done) > Some(last) {
                 manifest.as_of = manifest.as_of.min(Some(last));
                 manifest.split_done = manifest.split_done.min(Some(last));
-                self.unsaved = true;
+                self.unsaved = Unsaved::More;
             }
         }
     }
@@ -221,7 +239,9 @@ impl State {
 
     /// Says that the manifest on disk is older now; while behind, the one on disk stays.
     fn changed(&mut self) {
-        self.unsaved |= self.behind.is_none();
+        if self.behind.is_none() {
+            self.unsaved = Unsaved::More;
+        }
     }
 
     pub(super) fn write(&mut self, index: LogIndex, parts: &[WritePart]) -> Vec<Outcome> {
@@ -436,7 +456,7 @@ impl State {
 
     /// The manifest to save, if the one on disk is older. [`end_save`](State::end_save) follows before the next one.
     pub(super) fn begin_save(&mut self) -> Option<Manifest> {
-        self.saving = std::mem::take(&mut self.unsaved);
+        self.saving = std::mem::replace(&mut self.unsaved, Unsaved::Nothing) != Unsaved::Nothing;
         (std::mem::take(&mut self.hours_unsaved) || self.saving).then(|| match &self.behind {
             Some(behind) => behind.held.clone(),
             None => self.manifest_as_of(self.applied),
@@ -452,14 +472,22 @@ impl State {
             }
             self.saved = manifest.flushed.map(|(_, index)| index);
             self.saved_dropped.clone_from(&manifest.dropped_files);
-        } else {
-            self.unsaved |= was_older;
+            self.saved_at = Some(Instant::now());
+        } else if was_older {
+            self.unsaved = Unsaved::More;
         }
+    }
+
+    /// Whether the next save may wait for more merges: thousands of small ones must not each write a manifest of thousands of files.
+    pub(super) fn save_may_wait(&self, now: Instant) -> bool {
+        let bytes = self.manifest.files.len() * FILE_BYTES + 2 * self.manifest.retries.len();
+        let pause = Duration::from_secs_f64(bytes as f64 / MANIFEST_BYTES_PER_S as f64).min(LONGEST_UNSAVED);
+        self.unsaved == Unsaved::Merges && bytes > SMALL_MANIFEST_BYTES && self.saved_at.is_some_and(|at| now < at + pause)
     }
 
     /// A save failed in a way that leaves open which manifest is on disk.
     pub(super) fn save_again(&mut self) {
-        self.unsaved = true;
+        self.unsaved = Unsaved::More;
     }
 
     pub(super) fn figures(&self) -> ShardStats {

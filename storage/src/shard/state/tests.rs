@@ -24,6 +24,26 @@ fn save(state: &mut State) {
 }
 
 #[test]
+fn a_large_manifest_that_lacks_only_merges_is_saved_later_and_their_inputs_stay() {
+    for (others, waits) in [(10, false), (4_000, true)] {
+        let (mut state, input) = with_a_file();
+        state.manifest.files.extend((0..others).map(|day| file("other", 2 + day, 0..=4)).map(|file| (format!("{:?}", file.day), file)));
+        let before = Instant::now();
+        state.changed();
+        save(&mut state);
+        let merged = FileMeta { level: 1, ..file("merged", 1, 0..=4) };
+        state.made(std::slice::from_ref(&merged));
+        let edit = ManifestEdit::Compact { inputs: vec![input.path], outputs: vec![merged], replica: ReplicaId(1) };
+        assert_eq!(state.edit(LogIndex(5), &edit), Outcome::Done);
+        assert_eq!(state.save_may_wait(before), waits);
+        assert!(state.sweep(before, KEEP_DROPPED).is_empty());
+        assert!(!state.save_may_wait(Instant::now() + LONGEST_UNSAVED));
+        state.drop_tables(LogIndex(6), &[TABLE]);
+        assert!(!state.save_may_wait(before), "nothing else waits");
+    }
+}
+
+#[test]
 fn a_dropped_file_leaves_after_a_day_without_any_write() {
     let (mut state, file) = with_a_file();
     let start = Instant::now();
