@@ -10,6 +10,7 @@
 //! body     = the Manifest as JSON, readable by people in an emergency: tail -c +33 MANIFEST
 //! ```
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
@@ -39,7 +40,7 @@ pub struct FileMeta {
     pub table: TableId,
     /// The UTC day since 1970 that its rows lie in; `None` for a `late/` file of several days.
     pub day: Option<i32>,
-    /// The days of a `late/` file, in order; empty for a file of one day.
+    /// The days of a `late/` file, in order; empty for a file of one day, and where they were too many for the edit of its flush.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub days: Vec<i32>,
     /// How many compactions its rows have been through; 0 after a flush.
@@ -85,12 +86,18 @@ fn is_first_version(version: &Epoch) -> bool {
 }
 
 impl FileMeta {
-    /// The days that it holds rows of, in order.
-    pub fn days(&self) -> &[i32] {
+    /// The days that it holds rows of, in order; where they are not [known](FileMeta::knows_its_days), all from its first to its last.
+    pub fn days(&self) -> Cow<'_, [i32]> {
         match &self.day {
-            Some(day) => std::slice::from_ref(day),
-            None => &self.days,
+            Some(day) => Cow::Borrowed(std::slice::from_ref(day)),
+            None if self.knows_its_days() => Cow::Borrowed(&self.days),
+            None => (Timestamp(self.min_time).day()..=Timestamp(self.max_time).day()).collect(),
         }
+    }
+
+    /// Whether it says which days it has rows of.
+    pub fn knows_its_days(&self) -> bool {
+        self.day.is_some() || !self.days.is_empty()
     }
 
     /// Whether its path stays below the shard's folder: a file that came from elsewhere is written there.

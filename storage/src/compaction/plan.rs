@@ -133,7 +133,8 @@ pub fn plan<'a>(
     let max_bytes = MAX_BYTES.min(obstacles.room);
     tables.into_iter().find_map(|(table, mut files)| {
         files.sort_by_key(|f| (f.from, f.to));
-        let chosen = expired(&files, cutoffs).or_else(|| late(&files, eagerness, max_bytes, can_take));
+        let chosen = expired(&files, cutoffs).or_else(|| of_unknown_days(&files, can_take));
+        let chosen = chosen.or_else(|| late(&files, eagerness, max_bytes, can_take));
         let chosen = chosen.or_else(|| days(&files, eagerness, max_bytes, can_take));
         chosen.or_else(|| wide(&files, range, can_take)).map(|(inputs, step)| Plan { table, inputs, step })
     })
@@ -150,6 +151,11 @@ fn expired(files: &[&FileMeta], cutoffs: &BTreeMap<u32, i64>) -> Option<Chosen> 
     let cutoff = |database: DatabaseId| cutoffs.get(&database.0).copied().unwrap_or(i64::MIN);
     let expired: Vec<&FileMeta> = files.iter().copied().filter(|f| f.max_time < cutoff(f.database)).collect();
     (!expired.is_empty()).then(|| (owned(&expired), Step::Expire))
+}
+
+/// A `late/` file that would keep the files of all days apart: rewritten by itself, it says which it has.
+fn of_unknown_days(files: &[&FileMeta], can_take: impl Fn(&FileMeta) -> bool) -> Option<Chosen> {
+    files.iter().find(|f| !f.knows_its_days() && can_take(f)).map(|file| (owned(&[file]), Step::Late(Vec::new())))
 }
 
 /// A file that holds rows of other shards since a split: it is rewritten by itself, which gives their place back.
@@ -174,7 +180,7 @@ fn late(files: &[&FileMeta], eagerness: Eagerness, max_bytes: u64, can_take: imp
             _ => {
                 let (from, to) = span(run.iter().copied());
                 let between = files.iter().filter(|f| f.from <= to && f.to >= from && run.iter().all(|r| r.path != f.path));
-                between.flat_map(|f| f.days().iter().copied()).collect()
+                between.flat_map(|f| f.days().into_owned()).collect()
             }
         };
         let cut = run.iter().find_map(|&file| {
@@ -188,7 +194,7 @@ fn late(files: &[&FileMeta], eagerness: Eagerness, max_bytes: u64, can_take: imp
 fn days(files: &[&FileMeta], eagerness: Eagerness, max_bytes: u64, can_take: impl Fn(&FileMeta) -> bool) -> Option<Chosen> {
     let mut days: BTreeMap<i32, Vec<&FileMeta>> = files.iter().filter_map(|f| Some((f.day?, Vec::new()))).collect();
     for &file in files {
-        for day in file.days() {
+        for day in file.days().iter() {
             if let Some(of_day) = days.get_mut(day) {
                 of_day.push(file);
             }
@@ -381,6 +387,15 @@ mod tests {
         assert_eq!(next(&files, Eagerness::WhenItPays), None);
         files[3] = late_file("l", &[0, 2], 30..=39, 10);
         assert_eq!(next(&files, Eagerness::WhenItPays), Some((vec![0, 10, 20, 40, 50, 60, 70], Step::Merge(1))));
+    }
+
+    #[test]
+    fn a_late_file_of_unknown_days_is_rewritten_first_and_no_day_is_merged_across_it() {
+        let mut files = day_of(&[M; 8]);
+        files[3] = FileMeta { min_time: 0, max_time: 3 * Timestamp::DAY, ..late_file("l", &[], 30..=39, 10) };
+        assert_eq!(next(&files, Eagerness::WhenItPays), Some((vec![30], Step::Late(Vec::new()))));
+        let damaged = Obstacles { damaged: BTreeSet::from([files[3].path.clone()]), ..Obstacles::default() };
+        assert_eq!(plan(&files, &BTreeMap::new(), &HashRange::default(), None, Eagerness::WhenItPays, &damaged), None);
     }
 
     #[test]

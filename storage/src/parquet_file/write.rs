@@ -96,6 +96,8 @@ const WAITING_BYTES: usize = 16 << 20;
 const MAX_BOUND_BYTES: usize = 256;
 /// Bytes of the bounds of all files of one flush.
 const EDIT_BOUND_BYTES: usize = 2 << 20;
+/// Days that the `late/` files of one flush name together.
+const EDIT_DAYS: usize = 1 << 20;
 
 /// The Parquet side of a file, once its encodings are chosen.
 struct Encoder {
@@ -509,10 +511,15 @@ fn page_sizes(chunk: &ColumnCloseResult) -> std::result::Result<Vec<u32>, Parque
 }
 
 /// Shortens the bounds of an edit's files where they are so many that it would not fit a record of the log. Such files are small, and
-/// reading one in vain costs little.
+/// reading one in vain costs little. Days that are too many are left out likewise.
 pub(crate) fn shorten_bounds(files: &mut [FileMeta]) {
     let bytes = (EDIT_BOUND_BYTES / (2 * files.len()).max(1)).max(1);
+    let mut days_left = EDIT_DAYS;
     for file in files {
+        match days_left.checked_sub(file.days.len()) {
+            Some(left) => days_left = left,
+            None => file.days = Vec::new(),
+        }
         file.min_key = at_least(std::mem::take(&mut file.min_key), bytes);
         file.max_key = at_most(std::mem::take(&mut file.max_key), bytes);
     }
@@ -538,6 +545,17 @@ fn at_most(mut largest: Vec<u8>, bytes: usize) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn days_beyond_those_of_one_edit_become_all_from_the_first_to_the_last() {
+        let days: Vec<i32> = (0..100_000).step_by(2).collect();
+        let (min_time, max_time) = (0, 99_998 * model::Timestamp::DAY);
+        let mut files =
+            vec![FileMeta { day: None, days: days.clone(), min_time, max_time, ..crate::manifest::tests::file("f", 0, 1..=9) }; 30];
+        shorten_bounds(&mut files);
+        assert!(files.iter().map(|file| file.days.len()).sum::<usize>() <= EDIT_DAYS);
+        assert_eq!((&*files[0].days(), files[29].days().len()), (&*days, 99_999));
+    }
 
     #[test]
     fn bounds_of_long_keys_are_short_and_hold_them() {

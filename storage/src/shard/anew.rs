@@ -36,12 +36,12 @@ impl Gap {
         loop {
             let before = (gap.from, gap.to, gap.days.len());
             for file in state.named().filter(|file| file.table == table) {
-                if gap.touches(file.from, file.to, file.days()) {
+                if gap.touches(file.from, file.to, &file.days()) {
                     gap.take_in(file);
                 }
             }
             for file in state.live_files(table) {
-                if gap.touches(file.from, file.to, file.days()) {
+                if gap.touches(file.from, file.to, &file.days()) {
                     gap.widen(file.from, file.to);
                 }
             }
@@ -66,7 +66,7 @@ impl Gap {
 
     fn take_in(&mut self, file: &FileMeta) {
         self.widen(file.from, file.to);
-        self.days.extend(file.days());
+        self.days.extend(file.days().iter());
     }
 }
 
@@ -87,9 +87,9 @@ impl Shard {
             let is_alike = |file: &&FileMeta| file.table == first.table && is_before(file) == is_before(first);
             let of_table: Vec<&FileMeta> = lacks.iter().filter(is_alike).collect();
             let gap = Gap::around(&state, &of_table);
-            let named = state.named().filter(|file| file.table == first.table && gap.touches(file.from, file.to, file.days()));
+            let named = state.named().filter(|file| file.table == first.table && gap.touches(file.from, file.to, &file.days()));
             let lost: Vec<FileMeta> = named.cloned().collect();
-            let within = |file: &&Arc<FileMeta>| gap.touches(file.from, file.to, file.days());
+            let within = |file: &&Arc<FileMeta>| gap.touches(file.from, file.to, &file.days());
             let files: Vec<Arc<FileMeta>> = state.live_files(first.table).filter(within).cloned().collect();
             let sealed = state.covered().filter(|sealed| gap.from <= sealed.start && sealed.end.1 <= gap.to);
             let memtables = sealed.map(|sealed| InMemory { tables: sealed.tables.clone(), range_version: sealed.range_version });

@@ -82,7 +82,7 @@ fn a_late_file_knows_its_days() {
     let mut rows = random_rows(1, 50, 0..=DAY - 1);
     rows.extend(random_rows(2, 50, -3 * DAY..=-2 * DAY - 1));
     let meta = write(&files_on(&disk), &rows, None, Effort::Cheap).unwrap();
-    assert_eq!((meta.day, meta.days()), (None, &[-3, 0][..]));
+    assert_eq!((meta.day, &*meta.days()), (None, &[-3, 0][..]));
     assert!(meta.path.contains("/late/"), "{}", meta.path);
 }
 
