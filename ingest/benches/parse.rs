@@ -27,8 +27,12 @@ fn main() {
 
 /// Phones and watches, some reports of each device.
 fn bodies(lines: usize, count: usize) -> Vec<Vec<u8>> {
+    bodies_of(DEVICES, lines, count)
+}
+
+fn bodies_of(devices: u32, lines: usize, count: usize) -> Vec<Vec<u8>> {
     let mut fleet = Fleet::new(FleetOptions {
-        devices: DEVICES,
+        devices,
         kinds: vec![KindName::Phone, KindName::Watch],
         points: None,
         interval_ns: 10_000_000_000,
@@ -102,6 +106,12 @@ fn parse(bencher: Bencher<'_, '_>, mut parser: Parser, bodies: &[Vec<u8>], lines
 #[divan::bench]
 fn bulk(bencher: Bencher<'_, '_>) {
     parse(bencher, Parser::new(), &bodies(LINES, BODIES), LINES);
+}
+
+/// The same of more devices than a parser remembers: hardly a series is known.
+#[divan::bench]
+fn bulk_large_fleet(bencher: Bencher<'_, '_>) {
+    parse(bencher, Parser::new(), &bodies_of(300_000, LINES, 60), LINES);
 }
 
 /// The same without the fast path: every line as if it were the first of its kind.

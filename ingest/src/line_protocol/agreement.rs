@@ -32,7 +32,7 @@ fn value() -> impl Strategy<Value = String> {
 fn tags() -> impl Strategy<Value = String> {
     prop_oneof![
         8 => prop::sample::select(&["", ",device_id=d1", ",device_id=d2,site=n", ",site=n,device_id=d2", ",device_id=d\\ 3"][..]).prop_map(str::to_owned),
-        1 => prop::collection::vec(("[a-c]|t|device_id", "[a-zé=\\\\ ]{0,3}"), 0..4)
+        3 => prop::collection::vec(("[a-c]|t|f|site|device_id", "[a-z]{1,2}|[a-zé=,\"\r\0\\\\ ]{0,3}"), 0..4)
             .prop_map(|tags| tags.iter().map(|(name, value)| format!(",{name}={value}")).collect()),
     ]
 }
@@ -97,6 +97,8 @@ proptest! {
         prop_assert_eq!(now, database.schema.clone());
         // And once more, when every series of the body is known.
         prop_assert_eq!(&parsed, &database.parse(&mut parser, &body));
+        // And when none is, but all columns are.
+        prop_assert_eq!(&parsed, &database.parse(&mut Parser::new(), &body));
         if parsed.rows > 0 {
             prop_assert_eq!(database.rows(&parsed).len(), parsed.rows);
         }

@@ -27,6 +27,7 @@ mod template;
 mod tests;
 mod wanted;
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use cluster::ShardMap;
@@ -188,6 +189,8 @@ pub struct Parser {
     body_bytes: usize,
     /// The values of the line at hand on the fast path.
     plain: Vec<PlainCell>,
+    /// Its tags, where its series is new: position in the key, place of the value in the line.
+    plain_tags: Vec<(u16, Range<usize>)>,
     /// The series of the next lines, looked up early.
     ahead: NextLines,
     parsed: Parsed,

@@ -5,7 +5,7 @@
 use model::batch::MAX_ROWS;
 use model::point::write_key_component;
 use model::schema::{MAX_SCHEMA_BYTES, SchemaError, TIME_COLUMN};
-use model::{ColumnKind, ColumnType, Timestamp, routing_hash};
+use model::{ColumnKind, ColumnType, Timestamp, routing_hash, secret_hash};
 
 use super::columns::Cell;
 use super::general::Value;
@@ -248,7 +248,8 @@ impl Parser {
     /// The series of the line just bound.
     fn series_of(&mut self, line: &str, table: usize) -> usize {
         let series_text = &line.as_bytes()[..=self.line.series_len];
-        if let Some(series) = self.series.find(series_text) {
+        let text_hash = secret_hash(series_text);
+        if let Some(series) = self.series.find(series_text, text_hash) {
             return series;
         }
         self.key.clear();
@@ -261,7 +262,7 @@ impl Parser {
             position = tag + 1;
         }
         let hash = routing_hash(self.tables.get(table).schema.database, &self.key);
-        self.series.add(series_text, table, &self.key, hash)
+        self.series.add(series_text, text_hash, table, &self.key, hash)
     }
 
     /// Appends the line just bound to its table's rows.

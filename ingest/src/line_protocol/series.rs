@@ -43,17 +43,21 @@ pub(super) struct Ahead {
     pub(super) start: usize,
     /// The space behind its series text.
     pub(super) series_end: usize,
-    /// Its series, and the table that this belongs to, once they are found.
+    /// Its series, or [`Ahead::UNKNOWN`], and the table that this belongs to.
     pub(super) series: usize,
     pub(super) table: usize,
-    hash: u64,
+    /// The secret hash of its series text.
+    pub(super) hash: u64,
     text: u32,
 }
 
 impl Ahead {
+    /// No series that is known.
+    pub(super) const UNKNOWN: usize = usize::MAX;
+
     /// A line of which nothing is known yet.
     pub(super) fn new(start: usize, series_end: usize) -> Ahead {
-        Ahead { start, series_end, series: 0, table: 0, hash: 0, text: 0 }
+        Ahead { start, series_end, series: Ahead::UNKNOWN, table: 0, hash: 0, text: 0 }
     }
 }
 
@@ -75,47 +79,54 @@ impl Series {
 
     /// Keeps the bounds; called between bodies.
     pub(super) fn bound(&mut self) {
-        if self.by_text.len() > MAX_TEXTS || self.bytes.len() > MAX_BYTES {
+        if self.by_text.len() > 2 * MAX_TEXTS || self.bytes.len() > 2 * MAX_BYTES {
             self.clear();
+        } else if self.by_text.len() > MAX_TEXTS || self.bytes.len() > MAX_BYTES {
+            // A fleet that is larger fills the same memory again at once.
+            self.entries.clear();
+            self.bytes.clear();
+            self.by_text.clear();
+            self.by_key.clear();
         }
     }
 
-    /// The entry of the raw text that ends with the last byte but one of `text`; the last is the space behind it.
+    /// The entry of the raw text that ends with the last byte but one of `text`; the last is the space behind it. `hash` is its secret one.
     ///
     /// With its space no text is the start of another, for that space is unescaped: so lengths need not be compared.
     #[inline]
-    pub(super) fn find(&self, text: &[u8]) -> Option<usize> {
+    pub(super) fn find(&self, text: &[u8], hash: u64) -> Option<usize> {
         debug_assert_eq!(text.last(), Some(&b' '));
-        let hash = secret_hash(text);
         let found = self.by_text.find(hash, |t| t.hash == hash && self.bytes[t.start as usize..].starts_with(text))?;
         Some(found.series as usize)
     }
 
-    /// The same for some lines of `body` together; leaves out those that are not known.
+    /// The same for some lines of `body` together.
     ///
     /// Thousands of series do not fit into a near cache. Each step is taken for all lines before the next one, so that a
     /// processor waits for the memory of many at a time and not of one after the other.
-    pub(super) fn find_all(&self, body: &[u8], lines: &mut Vec<Ahead>) {
+    pub(super) fn find_all(&self, body: &[u8], lines: &mut [Ahead]) {
         for line in lines.iter_mut() {
             line.hash = secret_hash(&body[line.start..=line.series_end]);
         }
-        lines.retain_mut(|line| {
-            let found = self.by_text.find(line.hash, |t| t.hash == line.hash);
-            found.is_some_and(|found| {
-                (line.text, line.series) = (found.start, found.series as usize);
-                true
-            })
-        });
         for line in lines.iter_mut() {
-            line.table = self.entries[line.series].table as usize;
+            if let Some(found) = self.by_text.find(line.hash, |t| t.hash == line.hash) {
+                (line.text, line.series) = (found.start, found.series as usize);
+            }
         }
-        // Of two texts with one hash the second is not found here, and goes the general way.
-        lines.retain(|line| self.bytes[line.text as usize..].starts_with(&body[line.start..=line.series_end]));
+        for line in lines.iter_mut().filter(|line| line.series != Ahead::UNKNOWN) {
+            line.table = self.table(line.series);
+        }
+        for line in lines.iter_mut().filter(|line| line.series != Ahead::UNKNOWN) {
+            // Of two texts with one hash the second is not found here.
+            if !self.bytes[line.text as usize..].starts_with(&body[line.start..=line.series_end]) {
+                line.series = Ahead::UNKNOWN;
+            }
+        }
     }
 
-    /// Remembers a raw text, with its space, that is not known yet; gives the entry that stands for its series.
-    pub(super) fn add(&mut self, text: &[u8], table: usize, key: &[u8], routing_hash: u64) -> usize {
-        let (hash, key_hash) = (secret_hash(text), secret_hash(key));
+    /// Remembers a raw text, with its space and its secret hash, that is not known yet; gives the entry that stands for its series.
+    pub(super) fn add(&mut self, text: &[u8], hash: u64, table: usize, key: &[u8], routing_hash: u64) -> usize {
+        let key_hash = secret_hash(key);
         let known = self.by_key.find(key_hash, |&i| {
             let entry = &self.entries[i as usize];
             entry.key_hash == key_hash && entry.table == table as u32 && self.key(i as usize) == key
@@ -135,6 +146,12 @@ impl Series {
         assert!(u32::try_from(self.bytes.len()).is_ok(), "a body's texts and keys are bounded");
         self.by_text.insert_unique(hash, Text { hash, start, series }, |t| t.hash);
         series as usize
+    }
+
+    /// The table of entry `i`.
+    #[inline]
+    pub(super) fn table(&self, i: usize) -> usize {
+        self.entries[i].table as usize
     }
 
     /// The routing hash of entry `i`.
@@ -181,7 +198,7 @@ mod tests {
                 text[at..at + 4].copy_from_slice(&secret);
                 text[at + 4..at + 8].copy_from_slice(&upper.to_le_bytes());
             }
-            series.add(&text, 0, &text, 0);
+            series.add(&text, secret_hash(&text), 0, &text, 0);
         }
         let texts = series.by_text.iter().map(|text| (0, text.hash));
         let hashes: HashSet<_> = texts.chain(series.entries.iter().map(|entry| (1, entry.key_hash))).collect();

@@ -4,19 +4,24 @@
 //! each value is plainly of its column's type, and nothing else is unusual. Then its tags are not looked at, each field's
 //! name is compared with the one that followed last time, and numbers are read eight bytes at a time. Anything else,
 //! good or bad, is left untouched for the general parser: nothing is stored before the whole line has been read.
+//!
+//! A series text that is not known becomes so here if it has known tags and no escapes. Of a fleet of millions every line is such.
 
+use model::point::write_key_component;
 use model::schema::ColumnType;
+use model::{ColumnKind, routing_hash};
 
 use super::columns::PlainCell;
+use super::general::is_blank;
 use super::numbers::{self, low_bytes, word};
 use super::series::Ahead;
 use super::tables::{Key, Table};
-use super::{ParseOptions, Parser, Timestamp};
+use super::{MAX_SERIES_KEY_BYTES, ParseOptions, Parser, Timestamp};
 
 /// Lines whose series are looked up together.
 const LINES_AHEAD: usize = 16;
 
-/// The next lines with known series.
+/// The next lines, with their series where these are known.
 #[derive(Default)]
 pub(super) struct NextLines {
     lines: Vec<Ahead>,
@@ -39,7 +44,12 @@ impl Parser {
     #[inline]
     pub(super) fn take_known(&mut self, text: &str, start: usize, line_number: usize, options: &ParseOptions<'_>) -> Option<usize> {
         let bytes = text.as_bytes();
-        let Ahead { series_end, series, table: table_number, .. } = self.known_series(bytes, start)?;
+        let line = self.line_ahead(bytes, start)?;
+        let series_end = line.series_end;
+        let (series, table_number) = match line.series {
+            Ahead::UNKNOWN => self.plain_series(&text[start..=series_end], line.hash)?,
+            series => (series, line.table),
+        };
         let part = self.part_of(series, table_number, options);
         let table = self.tables.get(table_number);
 
@@ -91,9 +101,48 @@ impl Parser {
         Some(end)
     }
 
-    /// The series of the line that starts at `start`, if it is known.
+    /// The series and the table of a series text, with its space, that was not known when it was looked up early; only where it is plain.
+    #[inline(never)]
+    fn plain_series(&mut self, text: &str, hash: u64) -> Option<(usize, usize)> {
+        let bytes = text.as_bytes();
+        if let Some(series) = self.series.find(bytes, hash) {
+            return Some((series, self.series.table(series)));
+        }
+        if is_blank(bytes[0]) || bytes[0] == b'#' || bytes.len() > MAX_SERIES_KEY_BYTES / 2 {
+            return None;
+        }
+        // The text's only space is its last byte.
+        let mut stops = memchr::memchr3_iter(b',', b'=', b'\\', bytes).chain([bytes.len() - 1]);
+        let mut end = stops.next()?;
+        let number = self.tables.find(&text[..end])?;
+        let table = self.tables.get(number);
+        self.plain_tags.clear();
+        while bytes[end] == b',' {
+            let (name, equals) = (end + 1, stops.next().filter(|&at| bytes[at] == b'=')?);
+            end = stops.next().filter(|&at| at > equals + 1)?;
+            let ColumnKind::Tag { position } = table.columns[table.column(&text[name..equals])?].kind else { return None };
+            self.plain_tags.push((position, equals + 1..end));
+        }
+        if bytes[end] != b' ' {
+            return None;
+        }
+        self.plain_tags.sort_unstable_by_key(|(position, _)| *position);
+        self.key.clear();
+        let mut next = 0;
+        for (position, value) in &self.plain_tags {
+            // Nothing for a tag that stands twice.
+            self.key.resize(self.key.len() + usize::from(position.checked_sub(next)?), 0);
+            write_key_component(&mut self.key, &bytes[value.clone()]);
+            next = position + 1;
+        }
+        // A key of many absent tags is kept only for a line that is taken, and counts among its body's values then.
+        (self.key.len() <= bytes.len())
+            .then(|| (self.series.add(bytes, hash, number, &self.key, routing_hash(table.schema.database, &self.key)), number))
+    }
+
+    /// The line that starts at `start`, if it has a series text.
     #[inline]
-    fn known_series(&mut self, bytes: &[u8], start: usize) -> Option<Ahead> {
+    fn line_ahead(&mut self, bytes: &[u8], start: usize) -> Option<Ahead> {
         if start >= self.ahead.until {
             self.look_ahead(bytes, start);
         }
