@@ -40,9 +40,10 @@ pub struct FileMeta {
     pub table: TableId,
     /// The UTC day since 1970 that its rows lie in; `None` for a `late/` file of several days.
     pub day: Option<i32>,
-    /// The days of a `late/` file, in order; empty for a file of one day, and where they were too many for the edit of its flush.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub days: Vec<i32>,
+    /// The days of a `late/` file, in order; empty for a file of one day. `None`: they were too many for the edit of its flush. That is
+    /// `null` in JSON, which older programs refuse: they would take an empty list at its word.
+    #[serde(default = "no_days", skip_serializing_if = "are_no_days")]
+    pub days: Option<Vec<i32>>,
     /// How many compactions its rows have been through; 0 after a flush.
     pub level: u8,
     /// First log index whose rows it may hold: with `to` its place in the order of writes.
@@ -77,6 +78,14 @@ pub struct FileMeta {
     pub range_version: Epoch,
 }
 
+fn no_days() -> Option<Vec<i32>> {
+    Some(Vec::new())
+}
+
+fn are_no_days(days: &Option<Vec<i32>>) -> bool {
+    *days == no_days()
+}
+
 fn first_version() -> Epoch {
     FIRST_VERSION
 }
@@ -86,18 +95,13 @@ fn is_first_version(version: &Epoch) -> bool {
 }
 
 impl FileMeta {
-    /// The days that it holds rows of, in order; where they are not [known](FileMeta::knows_its_days), all from its first to its last.
+    /// The days that it holds rows of, in order; where it does not say, all from its first to its last.
     pub fn days(&self) -> Cow<'_, [i32]> {
-        match &self.day {
-            Some(day) => Cow::Borrowed(std::slice::from_ref(day)),
-            None if self.knows_its_days() => Cow::Borrowed(&self.days),
-            None => (Timestamp(self.min_time).day()..=Timestamp(self.max_time).day()).collect(),
+        match (&self.day, &self.days) {
+            (Some(day), _) => Cow::Borrowed(std::slice::from_ref(day)),
+            (None, Some(days)) => Cow::Borrowed(days),
+            (None, None) => (Timestamp(self.min_time).day()..=Timestamp(self.max_time).day()).collect(),
         }
-    }
-
-    /// Whether it says which days it has rows of.
-    pub fn knows_its_days(&self) -> bool {
-        self.day.is_some() || !self.days.is_empty()
     }
 
     /// Whether its path stays below the shard's folder: a file that came from elsewhere is written there.
@@ -407,7 +411,7 @@ pub(crate) mod tests {
             database: DatabaseId(1),
             table: TableId(1),
             day: Some(day),
-            days: Vec::new(),
+            days: no_days(),
             level: 0,
             from: LogIndex(*span.start()),
             to: LogIndex(*span.end()),

@@ -155,7 +155,7 @@ fn expired(files: &[&FileMeta], cutoffs: &BTreeMap<u32, i64>) -> Option<Chosen> 
 
 /// A `late/` file that would keep the files of all days apart: rewritten by itself, it says which it has.
 fn of_unknown_days(files: &[&FileMeta], can_take: impl Fn(&FileMeta) -> bool) -> Option<Chosen> {
-    files.iter().find(|f| !f.knows_its_days() && can_take(f)).map(|file| (owned(&[file]), Step::Late(Vec::new())))
+    files.iter().find(|f| f.days.is_none() && can_take(f)).map(|file| (owned(&[file]), Step::Late(Vec::new())))
 }
 
 /// A file that holds rows of other shards since a split: it is rewritten by itself, which gives their place back.
@@ -174,7 +174,7 @@ fn late(files: &[&FileMeta], eagerness: Eagerness, max_bytes: u64, can_take: imp
         };
         let apart: BTreeSet<i32> = match run {
             [] => return None,
-            [file] if file.days.len() <= FEW_DAYS => file.days.iter().copied().collect(),
+            [file] if file.days().len() <= FEW_DAYS => file.days().iter().copied().collect(),
             // The last one: its rows of days that have files of their own go there.
             [_] => files.iter().filter(|f| can_take(f)).filter_map(|f| f.day).collect(),
             _ => {
@@ -184,7 +184,7 @@ fn late(files: &[&FileMeta], eagerness: Eagerness, max_bytes: u64, can_take: imp
             }
         };
         let cut = run.iter().find_map(|&file| {
-            let days: Vec<i32> = file.days.iter().copied().filter(|day| apart.contains(day)).collect();
+            let days: Vec<i32> = file.days().iter().copied().filter(|day| apart.contains(day)).collect();
             (!days.is_empty()).then(|| (owned(&[file]), Step::Late(days)))
         });
         cut.or_else(|| (run.len() > 1 || run[0].level == 0).then(|| (owned(run), Step::Late(Vec::new()))))
@@ -273,7 +273,13 @@ mod tests {
     }
 
     fn late_file(name: &str, days: &[i32], span: std::ops::RangeInclusive<u64>, rows: u64) -> FileMeta {
-        FileMeta { rows, day: None, days: days.to_vec(), path: format!("parquet/default/phone/late/{name}.parquet"), ..file(name, 0, span) }
+        FileMeta {
+            rows,
+            day: None,
+            days: Some(days.to_vec()),
+            path: format!("parquet/default/phone/late/{name}.parquet"),
+            ..file(name, 0, span)
+        }
     }
 
     const EAGER: Eagerness = Eagerness::UntilEachRowStandsOnce { upto: LogIndex(u64::MAX) };
@@ -392,7 +398,7 @@ mod tests {
     #[test]
     fn a_late_file_of_unknown_days_is_rewritten_first_and_no_day_is_merged_across_it() {
         let mut files = day_of(&[M; 8]);
-        files[3] = FileMeta { min_time: 0, max_time: 3 * Timestamp::DAY, ..late_file("l", &[], 30..=39, 10) };
+        files[3] = FileMeta { days: None, min_time: 0, max_time: 3 * Timestamp::DAY, ..late_file("l", &[], 30..=39, 10) };
         assert_eq!(next(&files, Eagerness::WhenItPays), Some((vec![30], Step::Late(Vec::new()))));
         let damaged = Obstacles { damaged: BTreeSet::from([files[3].path.clone()]), ..Obstacles::default() };
         assert_eq!(plan(&files, &BTreeMap::new(), &HashRange::default(), None, Eagerness::WhenItPays, &damaged), None);

@@ -367,7 +367,7 @@ impl FileWriter {
             database: self.new.table.database,
             table: self.new.table.id,
             day: self.new.day,
-            days: std::mem::take(&mut self.days),
+            days: Some(std::mem::take(&mut self.days)),
             level: self.new.level,
             from: self.new.from,
             to: self.new.to,
@@ -516,9 +516,9 @@ pub(crate) fn shorten_bounds(files: &mut [FileMeta]) {
     let bytes = (EDIT_BOUND_BYTES / (2 * files.len()).max(1)).max(1);
     let mut days_left = EDIT_DAYS;
     for file in files {
-        match days_left.checked_sub(file.days.len()) {
+        match days_left.checked_sub(file.days.as_ref().map_or(0, Vec::len)) {
             Some(left) => days_left = left,
-            None => file.days = Vec::new(),
+            None => file.days = None,
         }
         file.min_key = at_least(std::mem::take(&mut file.min_key), bytes);
         file.max_key = at_most(std::mem::take(&mut file.max_key), bytes);
@@ -551,9 +551,11 @@ mod tests {
         let days: Vec<i32> = (0..100_000).step_by(2).collect();
         let (min_time, max_time) = (0, 99_998 * model::Timestamp::DAY);
         let mut files =
-            vec![FileMeta { day: None, days: days.clone(), min_time, max_time, ..crate::manifest::tests::file("f", 0, 1..=9) }; 30];
+            vec![FileMeta { day: None, days: Some(days.clone()), min_time, max_time, ..crate::manifest::tests::file("f", 0, 1..=9) }; 30];
         shorten_bounds(&mut files);
-        assert!(files.iter().map(|file| file.days.len()).sum::<usize>() <= EDIT_DAYS);
+        assert!(files.iter().flat_map(|file| &file.days).map(Vec::len).sum::<usize>() <= EDIT_DAYS);
+        let json = serde_json::to_string(&files[29]).unwrap();
+        assert!(json.contains(r#""days":null"#) && serde_json::from_str::<FileMeta>(&json).unwrap() == files[29], "{json}");
         assert_eq!((&*files[0].days(), files[29].days().len()), (&*days, 99_999));
     }
 
