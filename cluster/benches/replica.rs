@@ -174,6 +174,7 @@ impl Direct {
             replica: ReplicaId(1),
             flush_bytes: FLUSH_BYTES,
             last_rows_bytes: LAST_ROWS_BYTES,
+            merge_room: Default::default(),
         })
         .expect("a shard");
         let (parts, waiting) = bounded::<(WritePart, oneshot::Sender<Outcome>)>(1_000);

@@ -154,6 +154,7 @@ impl Shared {
             replica,
             flush_bytes: options.flush_bytes,
             last_rows_bytes: options.last_rows_bytes,
+            merge_room: self.merge_room.clone(),
         })?;
         let told = ToldOfFailures { group: health, node: self.health.clone() };
         let log = LogStore::open(GroupKind::Shard, &group.name(), wal, (self.me.id.0, replica), told)?;

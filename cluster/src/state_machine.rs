@@ -262,6 +262,7 @@ mod tests {
                 replica: ReplicaId(1),
                 flush_bytes: 1 << 30,
                 last_rows_bytes: 0,
+                merge_room: Default::default(),
             };
             let shard = Arc::new(Shard::open(options).unwrap());
             let mut machine = ShardMachine::open("shard 0".to_owned(), shard.clone(), Arc::default(), Arc::default()).unwrap();

@@ -75,6 +75,7 @@ fn open_as(dir: &tempfile::TempDir, last_rows_bytes: usize, replica: ReplicaId) 
         replica,
         flush_bytes: 1 << 20,
         last_rows_bytes,
+        merge_room: Default::default(),
     };
     Shard::open(options).unwrap()
 }

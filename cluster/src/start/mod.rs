@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use model::ErrorKind;
 use parking_lot::Mutex;
+use storage::compaction::MergeRoom;
 use storage::wal::Syncer;
 use tokio::runtime::Handle;
 
@@ -107,6 +108,7 @@ async fn open(options: ClusterOptions, runtimes: Runtimes) -> Result<Arc<Cluster
     let cluster_id = switchboard.as_ref().map_or(identity.cluster, |s| s.introduction.cluster()).expect("it belongs to a cluster now");
     let shared = Arc::new(Shared {
         room,
+        merge_room: MergeRoom::new(RESERVE_BYTES),
         health: Arc::new(Health::new()),
         syncer,
         metrics,

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use model::{NodeId, ReplicaId, ShardId};
 use parking_lot::Mutex;
+use storage::compaction::MergeRoom;
 use storage::disk::Disk;
 use storage::wal::{Syncer, WalOptions};
 use tokio::runtime::Handle;
@@ -32,6 +33,7 @@ pub(crate) struct Shared {
     /// `None`: a node that is alone.
     pub(crate) switchboard: Option<Arc<Switchboard>>,
     pub(crate) room: Arc<Room>,
+    pub(crate) merge_room: MergeRoom,
     pub(super) syncer: Syncer,
     pub(crate) metrics: Metrics,
     pub(crate) chance: Mutex<Chance>,

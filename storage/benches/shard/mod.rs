@@ -116,6 +116,7 @@ impl Place {
             replica: ReplicaId(1),
             flush_bytes: 64 << 20,
             last_rows_bytes: 64 << 20,
+            merge_room: Default::default(),
         };
         Place { shard: Shard::open(options).expect("a new shard"), next: 0, _dir: dir }
     }

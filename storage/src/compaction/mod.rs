@@ -6,6 +6,7 @@
 //! before they are given; a failed run leaves nothing behind.
 
 pub mod plan;
+mod room;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,6 +17,7 @@ use arrow::datatypes::TimestampNanosecondType;
 use model::{TableSchema, Timestamp};
 
 pub use self::plan::{Eagerness, Obstacles, Plan, Step, plan};
+pub use self::room::MergeRoom;
 use crate::Result;
 use crate::flush::{ByDay, select};
 use crate::manifest::{FileMeta, ManifestEdit};

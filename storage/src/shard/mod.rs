@@ -38,7 +38,7 @@ pub use self::files::{FileReceiver, SentFile};
 use self::own_rows::OwnRows;
 pub use self::scrub::Scrub;
 use self::state::State;
-use crate::compaction::{self, Eagerness, Obstacles};
+use crate::compaction::{self, Eagerness, MergeRoom, Obstacles};
 use crate::disk::Disk;
 use crate::entry::{Entry, Outcome};
 use crate::flush::{self, FlushTable};
@@ -71,6 +71,8 @@ pub struct ShardOptions {
     pub flush_bytes: usize,
     /// Bytes of last rows kept at hand.
     pub last_rows_bytes: usize,
+    /// What its merges share with those of the other shards on its disk.
+    pub merge_room: MergeRoom,
 }
 
 /// Figures for `system.shards`, metrics and the maintenance loop.
@@ -308,13 +310,15 @@ impl Shard {
             of.is_some_and(|(_, schema)| files.iter().all(|file| file.schema_version <= schema.version))
         };
         let files = view.files.values().filter(known).flatten().map(|file| &**file);
-        let obstacles = match eagerness {
-            // Rows stand twice while they are merged. The other half of the room is for writes and flushes.
-            Eagerness::WhenItPays => Obstacles { damaged: self.parquet.damage().paths(), room: self.free_bytes() / 2 },
-            // Whoever asks for all is told what cannot be read, or does not fit.
-            Eagerness::UntilEachRowStandsOnce { .. } => Obstacles::default(),
+        let choose = |room| {
+            let obstacles = match eagerness {
+                Eagerness::WhenItPays => Obstacles { damaged: self.parquet.damage().paths(), room },
+                // Whoever asks for all is told what cannot be read, or does not fit.
+                Eagerness::UntilEachRowStandsOnce { .. } => Obstacles::default(),
+            };
+            compaction::plan(files, &view.cutoffs, &view.range, table, eagerness, &obstacles)
         };
-        let Some(plan) = compaction::plan(files, &view.cutoffs, &view.range, table, eagerness, &obstacles) else {
+        let Some((plan, _room)) = self.options.merge_room.take(self.free_bytes(), choose) else {
             // Whoever reads the folder after the last merge finds each row once.
             return self.tidy_now().map(|()| None);
         };

@@ -187,6 +187,7 @@ mod tests {
             replica: ReplicaId(1),
             flush_bytes: 1 << 20,
             last_rows_bytes: 1 << 20,
+            merge_room: Default::default(),
         };
         let shard = Shard::open(options).unwrap();
         let mut batch = PointBatch::new(table.id, table.version);

@@ -291,6 +291,7 @@ fn a_shard_that_is_opened_removes_the_folders_of_days_that_have_gone() {
         replica: ReplicaId(1),
         flush_bytes: 1 << 20,
         last_rows_bytes: 1 << 20,
+        merge_room: Default::default(),
     };
     Shard::open(options).unwrap();
     assert_eq!(RealDisk.list(&dir.path().join("parquet")).unwrap(), [dir.path().join("parquet/default")]);

@@ -135,6 +135,7 @@ fn open_with_room() -> Shard {
         replica: ReplicaId(1),
         flush_bytes: usize::MAX,
         last_rows_bytes: 1 << 20,
+        merge_room: Default::default(),
     };
     Shard::open(options).unwrap()
 }

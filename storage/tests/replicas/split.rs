@@ -59,6 +59,7 @@ fn open_child(disk: &FaultyDisk, replica: u128) -> Shard {
         replica: ReplicaId(replica),
         flush_bytes: 1 << 20,
         last_rows_bytes: 1 << 20,
+        merge_room: Default::default(),
     };
     Shard::open(options).unwrap()
 }

@@ -61,6 +61,7 @@ pub(crate) fn open_on(disk: &FaultyDisk, replica: u128) -> Result<Shard> {
         replica: ReplicaId(replica),
         flush_bytes: 1 << 20,
         last_rows_bytes: 1 << 20,
+        merge_room: Default::default(),
     })
 }
 
