@@ -7,16 +7,16 @@ use storage::compaction::Eagerness;
 use storage::entry::Outcome;
 use tokio::time::Instant;
 
-use super::{Ask, Chore, LOOK_EVERY, Unapplied, Work, tell, written};
+use super::{Ask, Chore, LOOK_EVERY, Retry, Unapplied, Work, tell, written};
 use crate::{Error, Result};
 
 impl Work {
     /// Compacts until it is told to end.
     pub(super) fn compact_until(&self, asks: &Receiver<Ask>) {
-        let mut retry = None;
+        let mut retry: Option<Retry> = None;
         let (mut scrub, mut scrubbed) = (Scrub::default(), Instant::now());
         let mut unapplied = None;
-        while let Some(now) = self.wait(asks, retry.unwrap_or(LOOK_EVERY * 12)) {
+        while let Some(now) = self.wait(asks, retry.map_or(LOOK_EVERY * 12, |retry| retry.pause)) {
             let since = std::mem::replace(&mut scrubbed, Instant::now()).elapsed();
             self.replica.metrics().scrubbed_bytes.inc_by(scrub.step(self.replica.store(), since));
             let mut failed = None;

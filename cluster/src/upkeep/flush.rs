@@ -12,7 +12,7 @@ use storage::Adopted;
 use storage::entry::{Entry, Outcome};
 use tokio::time::Instant;
 
-use super::{Ask, Chore, Done, LOOK_EVERY, RETRY_FIRST, RETRY_LONGEST, Unapplied, Work, tell, written};
+use super::{Ask, Chore, Done, LOOK_EVERY, RETRY_FIRST, RETRY_LONGEST, Retry, Unapplied, Work, tell, written};
 use crate::files::{self, Lacks};
 use crate::group;
 use crate::metadata::State;
@@ -43,8 +43,8 @@ pub(super) struct Flushing {
     unflushed_since: Option<Instant>,
     /// The log's bytes when it was last sealed for its length, or the fewest since.
     sealed_at: u64,
-    /// How long to wait after the last flush, which has failed.
-    retry: Option<Duration>,
+    /// After the last flush, which has failed.
+    retry: Option<Retry>,
 }
 
 /// A replica that lacks files: when it looks for them again, and how long it waits until then.
@@ -103,7 +103,7 @@ impl Flushing {
     /// How long it may wait for something to do.
     fn pause(&self) -> Duration {
         let lacks = self.lacks.as_ref().map(|lacks| lacks.until.saturating_duration_since(Instant::now()));
-        self.retry.into_iter().chain(lacks).min().unwrap_or(LOOK_EVERY)
+        self.retry.map(|retry| retry.pause).into_iter().chain(lacks).min().unwrap_or(LOOK_EVERY)
     }
 
     /// Has the log give up its spares where writes are refused for lack of room, or soon will be, or a flush has found none.

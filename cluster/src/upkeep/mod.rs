@@ -9,6 +9,7 @@
 
 mod compact;
 mod flush;
+mod retry;
 
 use std::future::Future;
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use crossbeam::channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use futures::future::try_join_all;
-use model::{Catalog, ErrorKind, ShardId, TableId};
+use model::{Catalog, ShardId, TableId};
 use storage::entry::{Entry, Outcome};
 use storage::manifest::ManifestEdit;
 use storage::urgency::Urgency;
@@ -28,6 +29,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
 use self::flush::Flushing;
+use self::retry::{RETRY_FIRST, RETRY_LONGEST, Retry};
 use crate::files;
 use crate::forward::At;
 use crate::metadata::Metadata;
@@ -45,9 +47,6 @@ const ASK_AGAIN_LONGEST: Duration = Duration::from_secs(1);
 const SEAL_AT_LOGS: u64 = 4;
 /// How often a thread looks by itself.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
-/// First and longest pause after a failure.
-const RETRY_FIRST: Duration = Duration::from_millis(250);
-const RETRY_LONGEST: Duration = Duration::from_secs(15);
 /// Requests that may wait for one thread.
 const MAX_ASKS: usize = 1_000;
 /// How long the threads may still wait for other nodes once this one stops.
@@ -389,36 +388,23 @@ impl Work {
         (!self.is_stopping()).then_some(told)
     }
 
-    /// Takes note of a failure; how long to wait before it is tried again.
-    fn failed(&self, chore: Chore, error: &Error, before: Option<Duration>) -> Duration {
+    /// Takes note of a failure; `before` is what this gave for the last try, if that was one too.
+    fn failed(&self, chore: Chore, error: &Error, before: Option<Retry>) -> Retry {
         if matches!(error, Error::ShuttingDown | Error::Storage(storage::Error::Splitting { .. })) {
-            return RETRY_FIRST;
+            return Retry { pause: RETRY_FIRST, refused_since: None };
         }
         match chore {
             Chore::Flush => self.replica.metrics().flush_failures.inc(),
             Chore::Compact => self.replica.metrics().compaction_failures.inc(),
         };
-        if stops_replica(chore, error, before, self.replica.log().sole_voter()) {
+        let retry = Retry::after(error, before, Instant::now());
+        if retry.gives_up(error, self.replica.log().sole_voter(), Instant::now()) {
             self.replica.health().stop(self.replica.name(), error.to_string());
-            return RETRY_LONGEST;
+            return Retry { pause: RETRY_LONGEST, ..retry };
         }
-        let pause = before.map_or(RETRY_FIRST, |b| (b * 2).min(RETRY_LONGEST));
-        tracing::warn!(group = self.replica.name(), %error, ?pause, "a {} failed and is tried again", chore.name());
-        pause
+        tracing::warn!(group = self.replica.name(), %error, pause = ?retry.pause, "a {} failed and is tried again", chore.name());
+        retry
     }
-}
-
-/// Whether a failed chore is the end of its replica. `before` is the pause after the failure before it, if the last try was one too.
-fn stops_replica(chore: Chore, error: &Error, before: Option<Duration>, is_sole_voter: bool) -> bool {
-    error.kind() == ErrorKind::Broken
-        && match error {
-            // Only Parquet files are read here. Those that need the rows are told; writes and all other rows need not suffer.
-            Error::Storage(storage::Error::Corrupt { .. }) => false,
-            // Nothing names the file yet, and it is written anew. But without flushes the shard soon takes no writes: another replica
-            // has another disk.
-            Error::Storage(storage::Error::Io { .. }) => chore == Chore::Flush && before == Some(RETRY_LONGEST) && !is_sole_voter,
-            _ => true,
-        }
 }
 
 /// Rows and bytes of the files that an edit brings.
@@ -433,26 +419,5 @@ fn tell(asked: Vec<(Option<TableId>, Done)>, result: &Result<()>) {
             Ok(()) => Ok(()),
             Err(error) => Err(error.again()),
         });
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_disk_that_refuses_files_stops_only_a_replica_that_has_long_not_flushed_and_is_not_alone() {
-        let refused = Error::Storage(storage::Error::io("write", "a.parquet", std::io::ErrorKind::Other.into()));
-        for (chore, before, is_sole_voter, stops) in [
-            (Chore::Flush, None, false, false),
-            (Chore::Flush, Some(RETRY_FIRST), false, false),
-            (Chore::Flush, Some(RETRY_LONGEST), false, true),
-            (Chore::Flush, Some(RETRY_LONGEST), true, false),
-            (Chore::Compact, Some(RETRY_LONGEST), false, false),
-        ] {
-            assert_eq!(stops_replica(chore, &refused, before, is_sole_voter), stops, "{chore:?} {before:?} {is_sole_voter}");
-        }
-        let full = Error::Storage(storage::Error::DiskFull { path: "a.parquet".into() });
-        assert!(!stops_replica(Chore::Flush, &full, Some(RETRY_LONGEST), false));
     }
 }
