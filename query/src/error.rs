@@ -319,7 +319,7 @@ impl From<DataFusionError> for Error {
         }
         let place = place_of(&e);
         // Arrow's own readers and writers carry the spill disk's errors as text.
-        if e.to_string().contains("max_temp_directory_size") {
+        if ["max_temp_directory_size", "No space left on device (os error"].iter().any(|full| e.to_string().contains(full)) {
             return Error::OverMemory {
                 message: "what it had to put on disk is over the limit too (setting query_spill_bytes), or the disk is nearly full"
                     .to_owned(),

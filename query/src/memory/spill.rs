@@ -49,32 +49,37 @@ pub(crate) fn configure(options: &mut ConfigOptions, memory_bytes: usize) {
 struct Files {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
-    folder: Mutex<Option<Arc<DiskManager>>>,
+    folder: Mutex<Option<Folder>>,
     max_bytes: u64,
     max_files: usize,
+}
+
+struct Folder {
+    files: Arc<DiskManager>,
+    /// Files that could not be made: DataFusion counts them as open for ever.
+    failed: usize,
 }
 
 impl Files {
     fn create(&self, description: &str) -> Result<Arc<dyn SpillFile>> {
         let mut kept = self.folder.lock();
         // Somebody may have removed it to make room.
-        let folder = match kept.take().filter(|folder| folder.temp_dir_paths().iter().all(|path| path.exists())) {
-            Some(folder) => folder,
-            None => Arc::new(DiskManagerBuilder::default().with_mode(DiskManagerMode::Directories(vec![self.dir.clone()])).build()?),
+        let folder = match kept.take().filter(|folder| folder.files.temp_dir_paths().iter().all(|path| path.exists())) {
+            Some(folder) => kept.insert(folder),
+            None => {
+                let files = DiskManagerBuilder::default().with_mode(DiskManagerMode::Directories(vec![self.dir.clone()])).build()?;
+                kept.insert(Folder { files: Arc::new(files), failed: 0 })
+            }
         };
-        let open = folder.spilling_progress();
-        if open.active_files_count >= self.max_files {
-            *kept = Some(folder);
+        let open = folder.files.spilling_progress();
+        if open.active_files_count - folder.failed >= self.max_files {
             let most = self.max_files;
             let why = format!("queries have spilled into {most} files, as many as may be open: ask for less, or raise query_memory_bytes");
             return Err(DataFusionError::ResourcesExhausted(why));
         }
         let room = self.disk.free_bytes(&self.dir).unwrap_or(u64::MAX).saturating_sub(LEFT_FREE_BYTES);
-        folder.set_max_temp_directory_size(self.max_bytes.min(open.current_bytes.saturating_add(room)))?;
-        // After a failure the next file gets another folder: this one would count it as open for ever.
-        let file = folder.create_tmp_file(description)?;
-        *kept = Some(folder);
-        Ok(file)
+        folder.files.set_max_temp_directory_size(self.max_bytes.min(open.current_bytes.saturating_add(room)))?;
+        folder.files.create_tmp_file(description).inspect_err(|_| folder.failed += 1)
     }
 }
 
@@ -123,6 +128,8 @@ mod tests {
         writer.write_all(&[0; 100]).unwrap();
         let refused = DataFusionError::from(writer.write_all(&[0]).unwrap_err());
         assert!(matches!(Error::from(refused), Error::OverMemory { .. }));
+        let taken_by_others = std::fs::write("/dev/full", [0]).unwrap_err();
+        assert!(matches!(Error::from(DataFusionError::from(taken_by_others)), Error::OverMemory { .. }));
     }
 
     #[test]
