@@ -90,7 +90,7 @@ pub(crate) struct Scope {
     /// Whether scans say in which order their rows come. Not below window functions: DataFusion turns those round that want the
     /// opposite order, and of some gives the values of the order that they then have.
     pub declares_order: AtomicBool,
-    /// The columns by which it sorts rows of tables first: their scans keep their order, however many files that merges.
+    /// The columns by which it sorts or groups: a scan in the order of one keeps that, however many files that merges.
     pub sorts_by: Mutex<BTreeSet<String>>,
     /// Why a node has not taken its part of the plan.
     pub plan_refused: SetOnce<Told>,

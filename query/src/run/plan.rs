@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use datafusion::catalog::cte_worktable::CteWorkTable;
-use datafusion::common::tree_node::{TreeNode, TreeNodeRecursion};
+use datafusion::common::tree_node::TreeNodeRecursion;
 use datafusion::common::{ParamValues, ScalarValue};
 use datafusion::datasource::source_as_provider;
 use datafusion::execution::session_state::SessionState;
@@ -119,15 +119,25 @@ fn has_windows(plan: &LogicalPlan) -> Result<bool> {
     Ok(found)
 }
 
-/// The columns by which a plan, or a subquery in it, first sorts rows that are no groups.
+/// The columns by which a plan, or a subquery in it, sorts first or makes groups, by all names that they have on their way there.
 fn sorts_by(plan: &LogicalPlan) -> Result<BTreeSet<String>> {
+    let name_of = |expr: &Expr| expr.try_as_col().map(|column| column.name.clone());
     let mut names = BTreeSet::new();
+    // From the top down: a name is used before it is given.
     plan.apply_with_subqueries(|step| {
-        if let LogicalPlan::Sort(sort) = step
-            && let Some(Expr::Column(first)) = sort.expr.first().map(|by| &by.expr)
-            && !sort.input.exists(|below| Ok(matches!(below, LogicalPlan::Aggregate(_) | LogicalPlan::Distinct(_))))?
-        {
-            names.insert(first.name.clone());
+        match step {
+            LogicalPlan::Sort(sort) => names.extend(sort.expr.first().and_then(|by| name_of(&by.expr))),
+            LogicalPlan::Aggregate(groups) => names.extend(groups.group_expr.iter().filter_map(name_of)),
+            LogicalPlan::Projection(projection) => {
+                for expr in &projection.expr {
+                    if let Expr::Alias(alias) = expr
+                        && names.contains(&alias.name)
+                    {
+                        names.extend(name_of(&alias.expr));
+                    }
+                }
+            }
+            _ => {}
         }
         Ok(TreeNodeRecursion::Continue)
     })?;

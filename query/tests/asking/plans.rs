@@ -82,8 +82,13 @@ async fn very_many_columns_of_days_are_merged_only_where_the_order_of_series_is_
         let answer = node.ask(sql).await;
         assert_eq!(answer.lines().skip(1).flat_map(|row| row.matches(['a', 'b'])).collect::<String>(), devices, "{sql}");
     }
-    let plan = plan(&node, "EXPLAIN SELECT * FROM w ORDER BY device_id NULLS FIRST").await;
-    assert!(!plan.contains("SortExec"), "{plan}");
+    for sql in ["SELECT * FROM w ORDER BY device_id NULLS FIRST", "SELECT *, device_id AS d FROM w ORDER BY d NULLS FIRST"] {
+        let plan = plan(&node, &format!("EXPLAIN {sql}")).await;
+        assert!(!plan.contains("SortExec"), "{plan}");
+    }
+    let sums = (0..200).map(|i| format!("sum(f{i})")).collect::<Vec<_>>().join(", ");
+    let plan = plan(&node, &format!("EXPLAIN SELECT device_id, {sums} FROM w GROUP BY device_id")).await;
+    assert!(plan.contains("ordering_mode=Sorted"), "{plan}");
     node.cluster.shutdown().await;
 }
 
