@@ -105,6 +105,27 @@ fn rows_of_a_few_kinds_share_their_chunks() {
 }
 
 #[test]
+fn tags_that_many_series_lack_take_room_in_one_batch_only() {
+    let mut wide = TableSchema::clone(&table());
+    for tag in 0..500 {
+        wide.add(&NewColumn { name: format!("t{tag}").into(), field: None }, "device_id", 1_000).unwrap();
+    }
+    let mut memtable = Memtable::default();
+    let device = |number: usize| format!("a device with the long name {number:05}");
+    (0..3_000).for_each(|number| memtable.insert(&batch(&device(number), 0..1)));
+    let request = ScanRequest::whole(&Arc::new(wide), CHUNK_ROWS);
+    let mut devices = 0;
+    for batch in memtable.capture()[&TableId(1)].sorted(&request).read(&request).map(Result::unwrap) {
+        assert!(batch.get_array_memory_size() < 5 << 20, "{} bytes", batch.get_array_memory_size());
+        for name in batch.column(1).as_string_view() {
+            assert_eq!(name, Some(&*device(devices)));
+            devices += 1;
+        }
+    }
+    assert_eq!(devices, 3_000);
+}
+
+#[test]
 fn days_are_counted_and_series_come_in_order_of_key() {
     let mut memtable = Memtable::default();
     for device in ["b", "a\0", "a", "ab", ""] {

@@ -23,22 +23,22 @@ impl Sorted {
     /// The request's columns of the rows.
     pub(crate) fn read(self, request: &ScanRequest) -> Rows {
         let schema = schema_of(&request.table, &request.projection);
-        let columns = request.projection.iter().map(|c| self.column(request, *c)).collect();
-        let row_bytes = self.table.bytes / self.table.rows.max(1);
+        let columns: Vec<Source> = request.projection.iter().map(|c| self.column(request, *c)).collect();
+        let mut tags: Vec<u16> =
+            columns.iter().filter_map(|c| if let Source::Tag(position) = c { Some(*position) } else { None }).collect();
+        tags.sort_unstable();
+        tags.dedup();
+        // A tag that a row lacks takes nothing here, and a view of its own in a batch.
+        let row_bytes = self.table.bytes / self.table.rows.max(1) + tags.len() * size_of::<u128>();
         let batch_rows = batch_rows(row_bytes as u64, request.batch_rows);
-        Box::new(SortedRows { sorted: self, schema, columns, batch_rows, at: 0, run: 0 })
+        Box::new(SortedRows { sorted: self, schema, columns, tags, batch_rows, at: 0, run: 0 })
     }
 
     fn column(&self, request: &ScanRequest, column: ScanColumn) -> Source {
         let ScanColumn::Column(id) = column else { return Source::Time };
         match request.table.column_by_id(id).expect("a request names columns of its own table").kind {
             ColumnKind::Field(kind) => Source::Field(self.table.chunks.iter().map(|chunk| chunk.place_of(id)).collect(), kind),
-            ColumnKind::Tag { position } => {
-                let values = self.runs.iter().map(|&(s, _)| {
-                    KeyTags::new(series::key(&self.table.keys, s)).nth(position as usize).and_then(|tag| tag.expect("keys are whole"))
-                });
-                Source::Tag(StringViewArray::from_iter(values))
-            }
+            ColumnKind::Tag { position } => Source::Tag(position),
         }
     }
 }
@@ -47,8 +47,8 @@ impl Sorted {
 #[derive(Debug)]
 enum Source {
     Time,
-    /// The tag's value in each run.
-    Tag(StringViewArray),
+    /// Its position in a series key.
+    Tag(u16),
     /// Its place among the columns of each chunk.
     Field(Vec<Option<u16>>, ColumnType),
 }
@@ -58,6 +58,8 @@ struct SortedRows {
     sorted: Sorted,
     schema: SchemaRef,
     columns: Vec<Source>,
+    /// The positions of the tags among them, in order.
+    tags: Vec<u16>,
     batch_rows: usize,
     /// The next identity.
     at: usize,
@@ -83,7 +85,9 @@ impl SortedRows {
 
     fn batch(&mut self, end: usize) -> RecordBatch {
         let (start, rows) = (self.at, end - self.at);
+        let first_run = self.run;
         let runs = self.run_of_each(start, end);
+        let tags = self.tags_of(first_run..first_run + runs.values().last().map_or(0, |last| *last as usize + 1));
         let columns: Vec<ArrayRef> = self
             .columns
             .iter()
@@ -95,7 +99,10 @@ impl SortedRows {
                     };
                     Arc::new(TimestampNanosecondArray::new(times.into(), None)) as ArrayRef
                 }
-                Source::Tag(values) => take(values, &runs, None).expect("every run has a value"),
+                Source::Tag(position) => {
+                    let values = &tags[self.tags.binary_search(position).expect("it is among them")];
+                    take(values, &runs, None).expect("every run has a value")
+                }
                 Source::Field(places, kind) => self.field(places, *kind, start, end),
             })
             .collect();
@@ -104,13 +111,26 @@ impl SortedRows {
         RecordBatch::try_new_with_options(self.schema.clone(), columns, &options).expect("columns are as the schema says")
     }
 
-    /// The run that each identity lies in.
+    /// Each tag's value in each of these runs; a key is read once for all its tags.
+    fn tags_of(&self, runs: std::ops::Range<usize>) -> Vec<StringViewArray> {
+        let mut columns: Vec<StringViewBuilder> = self.tags.iter().map(|_| StringViewBuilder::with_capacity(runs.len())).collect();
+        for &(series, _) in &self.sorted.runs[runs] {
+            let (mut tags, mut next) = (KeyTags::new(series::key(&self.sorted.table.keys, series)), 0);
+            for (column, &position) in columns.iter_mut().zip(&self.tags) {
+                column.append_option(tags.nth(usize::from(position - next)).and_then(|tag| tag.expect("keys are whole")));
+                next = position + 1;
+            }
+        }
+        columns.iter_mut().map(StringViewBuilder::finish).collect()
+    }
+
+    /// The run that each identity lies in, counted from that of the first.
     fn run_of_each(&mut self, start: usize, end: usize) -> UInt32Array {
-        if !self.columns.iter().any(|c| matches!(c, Source::Tag(_))) {
+        if self.tags.is_empty() {
             return UInt32Array::from(Vec::<u32>::new());
         }
         let mut runs = Vec::with_capacity(end - start);
-        let mut i = start;
+        let (first, mut i) = (self.run, start);
         while i < end {
             let run_end = self.sorted.runs[self.run].1;
             // The identity after the run's last.
@@ -119,7 +139,7 @@ impl SortedRows {
                 Some(ends) => i + ends[i..].partition_point(|&e| e <= run_end),
             };
             let stop = until.min(end);
-            runs.resize(runs.len() + stop - i, self.run as u32);
+            runs.resize(runs.len() + stop - i, (self.run - first) as u32);
             i = stop;
             if stop == until {
                 self.run += 1;
