@@ -9,13 +9,13 @@ use std::cmp::Ordering;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use arrow::array::{ArrayRef, AsArray, RecordBatch, UInt32Array, new_null_array};
+use arrow::array::{AsArray, RecordBatch, UInt32Array, new_null_array};
 use arrow::compute::{concat_batches, take_record_batch};
 use arrow::datatypes::TimestampNanosecondType;
 use model::{TableId, TableSchema};
 
 use crate::Result;
-use crate::batch_bytes::{trimmed, with_own_texts};
+use crate::batch_bytes::{VALUE_BYTES, batch_rows, trimmed, with_own_texts};
 use crate::key_columns::KeyColumns;
 use crate::merge::{Runs, whole_layout};
 use crate::scan::{KeyFilter, Rows, ScanColumn, ScanRequest, schema_of};
@@ -115,15 +115,17 @@ impl TableLastRows {
             false => take_record_batch(&self.rows, &UInt32Array::from(wanted)).expect("the rows are there"),
         };
         let schema = schema_of(&request.table, &request.projection);
-        let columns: Vec<ArrayRef> = (request.projection.iter().zip(schema.fields()))
-            .map(|(asked, field)| match self.columns.iter().position(|c| c == asked) {
-                Some(i) => rows.column(i).clone(),
-                // The table got the column after these rows were kept.
-                None => new_null_array(field.data_type(), rows.num_rows()),
-            })
-            .collect();
-        let rows = RecordBatch::try_new(schema, columns).expect("a table's columns keep their types");
-        Box::new((rows.num_rows() > 0).then_some(Ok(rows)).into_iter())
+        // `None`: the table got the column after these rows were kept. Such columns are made for a few rows at a time.
+        let places: Vec<Option<usize>> = request.projection.iter().map(|asked| self.columns.iter().position(|c| c == asked)).collect();
+        let at_once = batch_rows((places.iter().filter(|place| place.is_none()).count() * VALUE_BYTES) as u64, usize::MAX);
+        Box::new((0..rows.num_rows()).step_by(at_once).map(move |start| {
+            let len = at_once.min(rows.num_rows() - start);
+            let columns = places.iter().zip(schema.fields()).map(|(place, field)| match place {
+                Some(i) => rows.column(*i).slice(start, len),
+                None => new_null_array(field.data_type(), len),
+            });
+            Ok(RecordBatch::try_new(schema.clone(), columns.collect()).expect("a table's columns keep their types"))
+        }))
     }
 }
 
@@ -195,7 +197,7 @@ mod tests {
         let schema = schema_of(&table, &whole_layout(&table));
         let batch = move |i: i64| -> Result<RecordBatch> {
             let devices = [i, i + 1].map(|device| format!("longer than a view, {device}"));
-            let columns: Vec<ArrayRef> =
+            let columns: Vec<arrow::array::ArrayRef> =
                 vec![Arc::new(TimestampNanosecondArray::from(vec![i, i])), Arc::new(StringViewArray::from_iter_values(devices))];
             Ok(RecordBatch::try_new(schema.clone(), columns).unwrap())
         };

@@ -269,6 +269,8 @@ impl ParquetFile {
         projected.sort_unstable();
         projected.dedup();
         let place = |leaf: usize| projected.binary_search(&leaf).expect("every leaf of the output is projected");
+        // A column that the table has got since is all null, and takes its room all the same.
+        let row_bytes = leaves.iter().map(|leaf| leaf.map_or(VALUE_BYTES as u64, |leaf| self.value_bytes[leaf])).sum();
         let sources = leaves.into_iter().map(|leaf| leaf.map(place)).collect();
 
         let failed = Arc::new(Mutex::new(None));
@@ -278,7 +280,7 @@ impl ParquetFile {
         let decoded = guarded(&self.path, 0, || {
             let mut builder = ParquetRecordBatchReaderBuilder::new_with_metadata(reader, self.arrow.clone())
                 .with_projection(ProjectionMask::leaves(parquet_schema, projected.iter().copied()))
-                .with_batch_size(batch_rows(projected.iter().map(|&leaf| self.value_bytes[leaf]).sum(), request.batch_rows));
+                .with_batch_size(batch_rows(row_bytes, request.batch_rows));
             if let Some(selection) = prune::pages(metadata, &groups, &wanted) {
                 builder = builder.with_row_selection(selection);
             }

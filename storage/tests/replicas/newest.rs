@@ -135,3 +135,16 @@ fn series_that_have_expired_leave_the_newest_rows_with_the_next_flush() {
     assert_eq!(view.latest(&everything()).unwrap().unwrap().iter().map(|batch| batch.num_rows()).sum::<usize>(), 2);
     assert_eq!(view.latest_bytes(&everything()), 2 * view.latest_bytes(&everything_of("stays".to_owned())));
 }
+
+#[test]
+fn columns_that_a_table_has_got_since_make_batches_shorter() {
+    let view = with_many_devices(&FaultyDisk::new(1)).view();
+    let mut table = TableSchema::clone(&everything().table);
+    for i in 0..990 {
+        table.add(&NewColumn { name: format!("f{i}").into(), field: Some(model::ColumnType::Str) }, "device_id", 1_000).unwrap();
+    }
+    let all = ScanRequest::whole(&Arc::new(table), 8_192);
+    let sizes: Vec<usize> = view.scan(&all).unwrap().map(|batch| batch.unwrap().num_rows()).collect();
+    assert!(sizes.len() > 1 && sizes.iter().sum::<usize>() == DEVICES, "{sizes:?}");
+    assert_eq!(view.latest(&all).unwrap().unwrap().iter().map(|batch| batch.num_rows()).sum::<usize>(), DEVICES);
+}
