@@ -24,6 +24,8 @@ use crate::nodes::NodeState;
 use crate::peer::Lane;
 use crate::{Error, Result};
 
+/// Cutoffs that a shard is told together, so that they share a sync.
+const TOLD_AT_ONCE: usize = 32;
 /// How often cutoffs move by themselves.
 const EVERY: Duration = Duration::from_secs(60);
 
@@ -48,7 +50,9 @@ impl Cutoffs {
 
     /// Moves them up to now; returns when every shard that runs has applied them. One that cannot be told now is told by the next move,
     /// or by whoever leads it next: the rows are hidden all the same.
-    pub(crate) async fn advance(&self) -> Result<()> {
+    ///
+    /// With `only`, that of the database of this name: the others move each minute.
+    pub(crate) async fn advance(&self, only: Option<&str>) -> Result<()> {
         let mut told = self.told.lock().await;
         let cluster = self.cluster.upgrade().ok_or(Error::ShuttingDown)?;
         let state = cluster.metadata.state().clone();
@@ -60,7 +64,8 @@ impl Cutoffs {
         if !is_noted {
             cluster.metadata.decide(Command::Time { now }).await?;
         }
-        let moving = state.catalog.databases.values().filter_map(|database| {
+        let moving = state.catalog.databases.values().filter(|database| only.is_none_or(|name| *database.name == *name));
+        let moving = moving.filter_map(|database| {
             let cutoff = Timestamp(now.0.saturating_sub(database.retention_ns?));
             let moves = state.cutoffs.get(&database.id).is_none_or(|&before| before < cutoff);
             moves.then_some(Command::Cutoff { database: database.id, cutoff })
@@ -76,8 +81,9 @@ impl Cutoffs {
             let (cluster, news) = (&cluster, &news);
             async move {
                 // A shard that nobody leads is waited for once, not for each database, and holds up no other.
-                for &(database, cutoff) in news {
-                    cluster.propose(shard, Entry::Retention { database, cutoff }).await?;
+                for some in news.chunks(TOLD_AT_ONCE) {
+                    try_join_all(some.iter().map(|&(database, cutoff)| cluster.propose(shard, Entry::Retention { database, cutoff })))
+                        .await?;
                 }
                 Ok(())
             }
@@ -127,7 +133,7 @@ impl Cutoffs {
                 Some(cluster) if !cluster.metadata.leads() => continue,
                 Some(_) => {}
             }
-            if let Err(error) = self.advance().await {
+            if let Err(error) = self.advance(None).await {
                 tracing::warn!(%error, "cutoffs did not move; tried again in a minute");
             }
         }

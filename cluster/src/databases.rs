@@ -30,7 +30,7 @@ impl Cluster {
         let command = Command::CreateDatabase { name: name.into(), routing_tag: routing_tag.map(Into::into), retention_ns };
         self.metadata.decide(command).await?.expect_done(name, None)?;
         if retention_ns.is_some() {
-            self.cutoffs.advance().await?;
+            self.cutoffs.advance(Some(name)).await?;
         }
         self.catalog().database(name).cloned().ok_or_else(|| Error::NoDatabase { name: name.to_owned() })
     }
@@ -89,7 +89,7 @@ impl Cluster {
     pub async fn set_retention(&self, database: &str, retention_ns: Option<i64>) -> Result<()> {
         let decided = self.metadata.decide(Command::SetRetention { database: database.into(), retention_ns }).await?;
         decided.expect_done(database, None)?;
-        self.cutoffs.advance().await
+        self.cutoffs.advance(Some(database)).await
     }
 
     /// The instant before which rows of a database are refused and hidden, if it has (or had) a retention.

@@ -149,7 +149,7 @@ async fn open(options: ClusterOptions, runtimes: Runtimes) -> Result<Arc<Cluster
         tokio::spawn(dead_leaders::watch(Arc::downgrade(&cluster)));
         cluster.wait_for_leaders(LEADERS_TIMEOUT).await;
     } else {
-        match cluster.cutoffs.advance().await {
+        match cluster.cutoffs.advance(None).await {
             // On a full disk what is kept can be read all the same.
             Err(error) if error.kind() == ErrorKind::TryAgain => tracing::warn!(%error, "retention does not move on yet"),
             advanced => advanced?,

@@ -194,3 +194,15 @@ async fn tokens_are_made_found_revoked_and_survive_a_restart() {
     assert!(node.authorize(&TokenHash::of("secret of root")).is_none());
     assert_eq!(&*node.authorize(&TokenHash::of("new")).unwrap().name, "root");
 }
+
+#[tokio::test]
+async fn a_database_with_a_retention_moves_no_other_cutoff_than_its_own() {
+    let seconds = std::sync::atomic::AtomicI64::new(0);
+    let clock = Arc::new(move || Timestamp(NOW.0 + seconds.fetch_add(1, std::sync::atomic::Ordering::Relaxed) * 1_000_000_000));
+    let node = Cluster::start(ClusterOptions { clock, ..options(&FaultyDisk::new(9)) }).await.unwrap();
+    let first = node.create_database("first", None, Some(Timestamp::DAY)).await.unwrap();
+    let before = node.cutoff(&first).unwrap();
+    let second = node.create_database("second", None, Some(Timestamp::DAY)).await.unwrap();
+    assert!(node.cutoff(&second) > Some(before));
+    assert_eq!(node.cutoff(&first), Some(before));
+}
