@@ -11,6 +11,7 @@ mod compact;
 mod flush;
 mod retry;
 
+use std::cell::Cell;
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -147,6 +148,7 @@ impl Upkeep {
             runtime,
             peers,
             seal_log_bytes: (SEAL_AT_LOGS * options.flush_bytes as u64).max(kept_log_bytes),
+            has_got_on: Cell::new(false),
         };
         let compacting = work.clone();
         let compact = Worker::start(format!("compact-{shard}"), Urgency::Whenever, move |asks| compacting.compact_until(&asks));
@@ -302,6 +304,8 @@ struct Work {
     runtime: Handle,
     peers: Option<Arc<Peers>>,
     seal_log_bytes: u64,
+    /// Whether this thread has had an edit applied since its last failure: the next one is a first one then.
+    has_got_on: Cell<bool>,
 }
 
 /// What was made of rows and could not be given to a majority, or not be proposed, yet.
@@ -340,8 +344,9 @@ impl Work {
                 }
             }
         });
-        if proposed.is_err() {
-            *unapplied = Some(edit);
+        match proposed {
+            Ok(_) => self.has_got_on.set(true),
+            Err(_) => *unapplied = Some(edit),
         }
         proposed
     }
@@ -397,6 +402,7 @@ impl Work {
             Chore::Flush => self.replica.metrics().flush_failures.inc(),
             Chore::Compact => self.replica.metrics().compaction_failures.inc(),
         };
+        let before = if self.has_got_on.take() { None } else { before };
         let retry = Retry::after(error, before, Instant::now());
         if retry.gives_up(error, self.replica.log().sole_voter(), Instant::now()) {
             self.replica.health().stop(self.replica.name(), error.to_string());
