@@ -60,6 +60,15 @@ pub(crate) struct Setting {
     pub batch_rows: usize,
 }
 
+/// What the order of a column saves a query.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum OrderUse {
+    /// To hold all groups.
+    Groups,
+    /// To sort all rows.
+    Sort,
+}
+
 /// One run of a query: its view of the world.
 pub(crate) struct Scope {
     pub cluster: Arc<Cluster>,
@@ -90,8 +99,8 @@ pub(crate) struct Scope {
     /// Whether scans say in which order their rows come. Not below window functions: DataFusion turns those round that want the
     /// opposite order, and of some gives the values of the order that they then have.
     pub declares_order: AtomicBool,
-    /// The columns by which it sorts or groups: a scan in the order of one keeps that, however many files that merges.
-    pub sorts_by: Mutex<BTreeSet<String>>,
+    /// The columns by which it sorts or groups: a scan in the order of one merges more files for it.
+    pub orders_used: Mutex<BTreeMap<String, OrderUse>>,
     /// Why a node has not taken its part of the plan.
     pub plan_refused: SetOnce<Told>,
     /// Which node reads which shard.
@@ -155,7 +164,7 @@ impl Scope {
             now: setting.now,
             batch_rows: setting.batch_rows,
             declares_order: AtomicBool::new(true),
-            sorts_by: Mutex::default(),
+            orders_used: Mutex::default(),
             placement: ArcSwap::from_pointee(setting.placement),
             visiting: false,
             guests: AtomicUsize::new(1),
@@ -188,7 +197,7 @@ impl Scope {
             now: head.now,
             batch_rows: head.batch_rows,
             declares_order: AtomicBool::new(true),
-            sorts_by: Mutex::default(),
+            orders_used: Mutex::default(),
             placement: ArcSwap::from_pointee(Placement::nowhere(cluster.node_id())),
             cluster,
             visiting: true,

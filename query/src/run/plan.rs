@@ -2,7 +2,7 @@
 //!
 //! Subqueries that stand for one value are asked first, and that value takes their place.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -26,7 +26,7 @@ use crate::distribute::placement::shards_of;
 use crate::distribute::{Course, gathered};
 use crate::engine::Parameter;
 use crate::error::Error;
-use crate::scope::Scope;
+use crate::scope::{OrderUse, Scope};
 use crate::subqueries::{Answers, subqueries};
 use crate::{Result, allowed, limits};
 
@@ -42,7 +42,7 @@ impl Question {
         limits::check_plan(&plan)?;
         allowed::check(&plan)?;
         scope.declares_order.store(!has_windows(&plan)?, Ordering::Relaxed);
-        *scope.sorts_by.lock() = sorts_by(&plan)?;
+        *scope.orders_used.lock() = orders_used(&plan)?;
         let plan = match self.options.parameters.is_empty() {
             true => plan,
             false => plan.with_param_values(values(&self.options.parameters))?,
@@ -120,20 +120,22 @@ fn has_windows(plan: &LogicalPlan) -> Result<bool> {
 }
 
 /// The columns by which a plan, or a subquery in it, sorts first or makes groups, by all names that they have on their way there.
-fn sorts_by(plan: &LogicalPlan) -> Result<BTreeSet<String>> {
+fn orders_used(plan: &LogicalPlan) -> Result<BTreeMap<String, OrderUse>> {
     let name_of = |expr: &Expr| expr.try_as_col().map(|column| column.name.clone());
-    let mut names = BTreeSet::new();
-    // From the top down: a name is used before it is given.
+    let mut names = BTreeMap::new();
+    // From the top down: a name is used before it is given, and the use that is nearest to the rows counts.
     plan.apply_with_subqueries(|step| {
         match step {
-            LogicalPlan::Sort(sort) => names.extend(sort.expr.first().and_then(|by| name_of(&by.expr))),
-            LogicalPlan::Aggregate(groups) => names.extend(groups.group_expr.iter().filter_map(name_of)),
+            LogicalPlan::Sort(sort) => names.extend(sort.expr.first().and_then(|by| name_of(&by.expr)).map(|name| (name, OrderUse::Sort))),
+            LogicalPlan::Aggregate(groups) => {
+                names.extend(groups.group_expr.iter().filter_map(name_of).map(|name| (name, OrderUse::Groups)))
+            }
             LogicalPlan::Projection(projection) => {
                 for expr in &projection.expr {
                     if let Expr::Alias(alias) = expr
-                        && names.contains(&alias.name)
+                        && let Some(&used) = names.get(&alias.name)
                     {
-                        names.extend(name_of(&alias.expr));
+                        names.extend(name_of(&alias.expr).map(|name| (name, used)));
                     }
                 }
             }

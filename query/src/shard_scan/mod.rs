@@ -39,7 +39,7 @@ use crate::distribute::calls;
 use crate::distribute::leaf::Leaf;
 use crate::engine::{Partial, Shortcuts};
 use crate::error::Error;
-use crate::scope::Scope;
+use crate::scope::{OrderUse, Scope};
 use crate::sweep::Wanted;
 use crate::table::Which;
 
@@ -47,6 +47,8 @@ use self::read::Read;
 
 /// Columns of files that a scan decodes at once for an order which nobody has asked for: a few hundred MB.
 const MAX_DECODERS: usize = 1_024;
+/// And for one that makes groups cheaper: these can spill, and decoders cannot.
+const MAX_DECODERS_FOR_GROUPS: usize = 4 * MAX_DECODERS;
 
 /// Rows read, as the plan's figures name them.
 pub(crate) const ROWS_SCANNED: &str = "rows_scanned";
@@ -128,9 +130,13 @@ impl ShardScanExec {
             wanted: Wanted::default(),
         };
         let scan = ShardScanExec::of(parts, scope.cluster.clone());
-        let is_asked_for = || scan.parts.request.table.tags().first().is_some_and(|tag| scope.sorts_by.lock().contains(&*tag.name));
+        let most = match scan.parts.request.table.tags().first().and_then(|tag| scope.orders_used.lock().get(&*tag.name).copied()) {
+            None => MAX_DECODERS,
+            Some(OrderUse::Groups) => MAX_DECODERS_FOR_GROUPS,
+            Some(OrderUse::Sort) => usize::MAX,
+        };
         // In the order of series all days are read at once; without it one after the other.
-        Ok(match decoders > MAX_DECODERS && !scan.may_go_by_time() && !is_asked_for() {
+        Ok(match decoders > most && !scan.may_go_by_time() {
             true => ShardScanExec::of(ScanParts { ordered: false, ..scan.parts }, scan.cluster),
             false => scan,
         })

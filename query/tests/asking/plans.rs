@@ -87,8 +87,11 @@ async fn very_many_columns_of_days_are_merged_only_where_the_order_of_series_is_
         assert!(!plan.contains("SortExec"), "{plan}");
     }
     let sums = (0..200).map(|i| format!("sum(f{i})")).collect::<Vec<_>>().join(", ");
-    let plan = plan(&node, &format!("EXPLAIN SELECT device_id, {sums} FROM w GROUP BY device_id")).await;
-    assert!(plan.contains("ordering_mode=Sorted"), "{plan}");
+    let groups = format!("EXPLAIN SELECT device_id, {sums} FROM w GROUP BY device_id ORDER BY device_id");
+    assert!(plan(&node, &groups).await.contains("ordering_mode=Sorted"));
+    node.write(&(6..21).map(day).collect::<String>()).await;
+    node.ask("COMPACT").await;
+    assert!(!plan(&node, &groups).await.contains("ordering_mode=Sorted"), "beyond so many groups are held");
     node.cluster.shutdown().await;
 }
 
