@@ -138,13 +138,17 @@ fn series_that_have_expired_leave_the_newest_rows_with_the_next_flush() {
 
 #[test]
 fn columns_that_a_table_has_got_since_make_batches_shorter() {
-    let view = with_many_devices(&FaultyDisk::new(1)).view();
+    let shard = open_on(&FaultyDisk::new(1), 1).unwrap();
+    let written: Rows = (0..3 * DEVICES).flat_map(|number| rows(&device(number), 0..1, 1)).collect();
+    let edit = flushed(&[&shard], 0, &write(1, 1, &written));
+    apply(&shard, 2, &Entry::Manifest(edit));
+    let view = shard.view();
     let mut table = TableSchema::clone(&everything().table);
     for i in 0..990 {
         table.add(&NewColumn { name: format!("f{i}").into(), field: Some(model::ColumnType::Str) }, "device_id", 1_000).unwrap();
     }
     let all = ScanRequest::whole(&Arc::new(table), 8_192);
     let sizes: Vec<usize> = view.scan(&all).unwrap().map(|batch| batch.unwrap().num_rows()).collect();
-    assert!(sizes.len() > 1 && sizes.iter().sum::<usize>() == DEVICES, "{sizes:?}");
-    assert_eq!(view.latest(&all).unwrap().unwrap().iter().map(|batch| batch.num_rows()).sum::<usize>(), DEVICES);
+    assert!(sizes.len() > 1 && sizes.iter().sum::<usize>() == written.len(), "{sizes:?}");
+    assert_eq!(view.latest(&all).unwrap().unwrap().iter().map(|batch| batch.num_rows()).sum::<usize>(), written.len());
 }
