@@ -10,6 +10,7 @@
 //! | [`listen`] | the accept loop: time limits and sizes of connections, who may come in |
 //! | [`tokens`], [`tls`] | access tokens at a node; certificates from files |
 //! | [`config`] | the settings: flag, environment, file, default, and which of them won |
+//! | `machine` | its name, cores and memory, for defaults |
 //! | [`shards`] | figures of this node's shards, for `/metrics` |
 //! | [`telemetry`], [`traces`] | logs on standard error, `/metrics`; spans to a collector |
 //! | [`client`] | the little HTTP client of the commands |
@@ -28,6 +29,7 @@ pub mod commands;
 pub mod config;
 pub mod exit;
 pub mod listen;
+mod machine;
 pub mod node;
 mod open_files;
 pub mod operate;

@@ -398,6 +398,7 @@ async fn every_route_of_the_router_has_a_rule() {
         clock: clock.clone(),
         seed: 7,
         flush_bytes: 64 << 20,
+        memtable_bytes: u64::MAX,
         last_rows_bytes: 1 << 20,
         max_waiting_bytes: 64 << 20,
         peers: None,

@@ -69,6 +69,7 @@ impl Server {
             clock: clock.clone(),
             seed: 7,
             flush_bytes: 64 << 20,
+            memtable_bytes: u64::MAX,
             last_rows_bytes: 1 << 20,
             max_waiting_bytes: 64 << 20,
             peers: None,

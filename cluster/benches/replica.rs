@@ -54,6 +54,7 @@ async fn run(dir: &Path, rows: usize, direct: bool, duration: Duration) {
         clock: Arc::new(|| NOW),
         seed: 1,
         flush_bytes: FLUSH_BYTES,
+        memtable_bytes: u64::MAX,
         last_rows_bytes: LAST_ROWS_BYTES,
         max_waiting_bytes: 64 << 20,
         peers: None,
@@ -172,7 +173,6 @@ impl Direct {
             dir: dir.join("data"),
             shard: ShardId(0),
             replica: ReplicaId(1),
-            flush_bytes: FLUSH_BYTES,
             last_rows_bytes: LAST_ROWS_BYTES,
             merge_room: Default::default(),
         })

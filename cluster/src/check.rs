@@ -182,6 +182,7 @@ mod tests {
             clock: Arc::new(|| Timestamp(1_780_000_000_000_000_000)),
             seed: 7,
             flush_bytes: 16 << 20,
+            memtable_bytes: u64::MAX,
             last_rows_bytes: 1 << 20,
             max_waiting_bytes: 16 << 20,
             peers: None,

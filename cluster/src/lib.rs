@@ -10,6 +10,7 @@
 //! | `databases` | databases and tables: made, changed, dropped |
 //! | [`nodes`] | what a node may be asked to do, and where |
 //! | `replica`, `pieces`, `residents` | one shard's member: queue, group commit, propose, answer; what fits no entry; which ones live here |
+//! | `memtables` | each replica's share of the node's memory |
 //! | `departed` | removing what a replica kept that has left |
 //! | `together` | what waits in a queue and goes together |
 //! | `forward`, `outbox` | the way to a shard's leader, and to the next one; writes that wait for it together |
@@ -49,6 +50,7 @@ mod leadership;
 mod log_record;
 mod log_store;
 mod members;
+mod memtables;
 mod metadata;
 pub mod metrics;
 mod moves;

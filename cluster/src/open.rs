@@ -76,7 +76,7 @@ impl Shared {
         let health = Arc::new(GroupHealth::default());
         let (shared, group_health) = (self.clone(), health.clone());
         let (log, store, replica) = blocking(move || shared.open_dir(shard, new, group_health)).await?;
-        let progress = Arc::new(Progress { applied_rows: self.metrics.applied_rows.clone(), ..Progress::default() });
+        let progress = Arc::new(Progress::new(self.memtables.share(), self.metrics.applied_rows.clone()));
         let machine = ShardMachine::open(name.clone(), store.clone(), progress.clone(), health.clone())?;
         let log_of_group = log.log();
         let state = metadata.state().clone();
@@ -120,7 +120,6 @@ impl Shared {
             metrics: self.metrics.clone(),
             clock: self.options.clock.clone(),
             max_waiting_bytes: self.options.max_waiting_bytes,
-            flush_bytes: self.options.flush_bytes,
         });
         let upkeep = Upkeep::start(replica.clone(), metadata, self.runtime.clone(), self.peers().cloned(), &self.options);
         progress.upkeep.set(upkeep.flush_asks()).expect("set once");
@@ -152,7 +151,6 @@ impl Shared {
             dir: dir.join("data"),
             shard,
             replica,
-            flush_bytes: options.flush_bytes,
             last_rows_bytes: options.last_rows_bytes,
             merge_room: self.merge_room.clone(),
         })?;

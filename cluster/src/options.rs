@@ -27,6 +27,8 @@ pub struct ClusterOptions {
     pub seed: u64,
     /// Memtable bytes of one shard at which it is sealed and flushed.
     pub flush_bytes: usize,
+    /// Bytes of the memtables of all replicas here: where a share of that is too small for `flush_bytes`, they are sealed sooner.
+    pub memtable_bytes: u64,
     /// Bytes of last rows kept at hand per shard.
     pub last_rows_bytes: usize,
     /// Bytes of writes that may wait for one shard.

@@ -6,10 +6,11 @@
 //! An error while applying could differ between members: it stops this group, and the node's others go on.
 
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use crossbeam::channel::Sender;
 use futures::{Stream, TryStreamExt};
 use model::{LogIndex, Term};
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
@@ -17,6 +18,7 @@ use openraft::{EntryPayload, OptionalSend};
 use prometheus_client::metrics::counter::Counter;
 use storage::Shard;
 use storage::entry::{Entry, Outcome};
+use tokio::sync::Notify;
 
 use crate::Result;
 use crate::blocking::beside;
@@ -24,6 +26,8 @@ use crate::group::{Answer, Content, LogId, RaftEntry, Snapshot, SnapshotMeta, St
 use crate::health::GroupHealth;
 use crate::log_record::{decode_membership, encode_membership};
 use crate::log_store::bytes_of;
+use crate::memtables::Share;
+use crate::upkeep::Ask;
 
 /// Bytes of entries that are applied before the thread's other tasks get their turn: a few milliseconds. After a restart there are
 /// gigabytes to apply, and other groups' heartbeats to be sent and answered meanwhile.
@@ -32,18 +36,32 @@ const TURN_BYTES: usize = 256 << 10;
 const ENTRY_COST_BYTES: usize = 1 << 10;
 
 /// What the state machine tells the shard's other parts after each entry.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Progress {
-    /// Bytes of memtables, those that are being flushed included.
-    pub(crate) memtable_bytes: AtomicU64,
+    /// What the memtables hold, and may.
+    pub(crate) memory: Share,
     /// Told when memtables have become fewer.
-    pub(crate) freed: tokio::sync::Notify,
+    pub(crate) freed: Notify,
     /// The last entry that brought files, of those that were applied since the start.
     pub(crate) newest_files: AtomicU64,
     /// Rows that were stored, of all shards.
     pub(crate) applied_rows: Counter,
     /// Wakes the thread that flushes.
-    pub(crate) upkeep: std::sync::OnceLock<crossbeam::channel::Sender<crate::upkeep::Ask>>,
+    pub(crate) upkeep: OnceLock<Sender<Ask>>,
+}
+
+impl Progress {
+    pub(crate) fn new(memory: Share, applied_rows: Counter) -> Progress {
+        Progress { memory, freed: Notify::new(), newest_files: AtomicU64::new(0), applied_rows, upkeep: OnceLock::new() }
+    }
+
+    /// Has the thread that flushes look whether there is something to do.
+    pub(crate) fn wake_upkeep(&self) {
+        // Whatever waits there has the thread look, and the places behind it are for those who ask for a flush.
+        if let Some(upkeep) = self.upkeep.get().filter(|upkeep| upkeep.is_empty()) {
+            let _ = upkeep.try_send(Ask::Look);
+        }
+    }
 }
 
 /// Applies a shard's entries in the log's order.
@@ -99,17 +117,12 @@ impl ShardMachine {
     }
 
     fn tell(&self, entry: &Entry, outcomes: &[Outcome]) {
-        let bytes = self.shard.memtable_bytes();
-        if self.progress.memtable_bytes.swap(bytes, Ordering::Relaxed) > bytes {
+        if self.progress.memory.note(self.shard.memtable_bytes()) {
             self.progress.freed.notify_waiters();
         }
         let news = matches!((entry, outcomes), (Entry::Seal | Entry::Manifest(_), [Outcome::Done]));
-        if (news || self.shard.wants_seal())
-            && let Some(upkeep) = self.progress.upkeep.get()
-            // Whatever waits there has the thread look, and the places behind it are for those who ask for a flush.
-            && upkeep.is_empty()
-        {
-            let _ = upkeep.try_send(crate::upkeep::Ask::Look);
+        if news || self.shard.wants_seal(self.progress.memory.seal_at()) {
+            self.progress.wake_upkeep();
         }
     }
 }
@@ -163,7 +176,7 @@ impl RaftStateMachine<Types> for ShardMachine {
         })?;
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
-        self.progress.memtable_bytes.store(self.shard.memtable_bytes(), Ordering::Relaxed);
+        self.progress.memory.note(self.shard.memtable_bytes());
         self.progress.freed.notify_waiters();
         Ok(())
     }
@@ -218,6 +231,7 @@ mod tests {
     use crate::group::{GroupKind, Proposal};
     use crate::health::Health;
     use crate::log_store::{LogStore, ToldOfFailures};
+    use crate::memtables::Memtables;
 
     const ENTRIES: u64 = 100;
 
@@ -260,12 +274,12 @@ mod tests {
                 dir: "data".into(),
                 shard: ShardId(0),
                 replica: ReplicaId(1),
-                flush_bytes: 1 << 30,
                 last_rows_bytes: 0,
                 merge_room: Default::default(),
             };
             let shard = Arc::new(Shard::open(options).unwrap());
-            let mut machine = ShardMachine::open("shard 0".to_owned(), shard.clone(), Arc::default(), Arc::default()).unwrap();
+            let progress = Progress::new(Memtables::new(1 << 30, 1 << 30, Default::default()).share(), Counter::default());
+            let mut machine = ShardMachine::open("shard 0".to_owned(), shard.clone(), Arc::new(progress), Arc::default()).unwrap();
 
             let turns = Arc::new(AtomicU64::new(0));
             let counted = turns.clone();

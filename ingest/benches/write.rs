@@ -49,6 +49,7 @@ async fn run(dir: &std::path::Path, lines: usize, connections: usize, duration: 
         clock: clock.clone(),
         seed: 1,
         flush_bytes: 64 << 20,
+        memtable_bytes: u64::MAX,
         last_rows_bytes: 64 << 20,
         max_waiting_bytes: 64 << 20,
         peers: None,

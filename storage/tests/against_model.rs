@@ -73,7 +73,6 @@ fn open_as(dir: &tempfile::TempDir, last_rows_bytes: usize, replica: ReplicaId) 
         dir: dir.path().join("shard"),
         shard: ShardId(0),
         replica,
-        flush_bytes: 1 << 20,
         last_rows_bytes,
         merge_room: Default::default(),
     };

@@ -20,7 +20,6 @@ use clap::{Arg, ArgMatches, Command, FromArgMatches};
 pub use self::file::{default_file, toml_value};
 use self::file::{keys, parse_file, settings_alone};
 pub use self::settings::Settings;
-pub(crate) use self::settings::machine_name;
 pub use self::values::{Addresses, ByteCount, Maybe, Span};
 use crate::exit::Exit;
 

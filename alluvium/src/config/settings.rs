@@ -10,6 +10,7 @@ use clap::Args;
 use cluster::Roles;
 
 use super::values::{self, Addresses, ByteCount, Maybe, Span, address, body_bytes, line_bytes, log_filter};
+use crate::machine;
 use crate::telemetry::LogFormat;
 
 /// Everything that can be set on a node.
@@ -59,7 +60,7 @@ pub struct Settings {
         long,
         env = "ALLUVIUM_NODE_ID",
         value_name = "NAME",
-        default_value_t = machine_name(),
+        default_value_t = machine::name(),
         hide_default_value = true,
         value_parser = node_name
     )]
@@ -67,7 +68,7 @@ pub struct Settings {
 
     /// Shards of a new data directory; an existing one keeps its own [default: number of cores]
     #[arg(
-        long, env = "ALLUVIUM_SHARDS", value_name = "N", default_value_t = cores(), hide_default_value = true,
+        long, env = "ALLUVIUM_SHARDS", value_name = "N", default_value_t = machine::cores(), hide_default_value = true,
         value_parser = values::shards
     )]
     pub shards: u32,
@@ -223,6 +224,13 @@ pub struct Settings {
     #[arg(long, env = "ALLUVIUM_FLUSH_BYTES", value_name = "BYTES", default_value = "128MiB", help_heading = "Storage")]
     pub flush_bytes: ByteCount,
 
+    /// Memory of all shards' newest points together; they are flushed sooner to keep within it [default: a quarter of the memory]
+    #[arg(
+        long, env = "ALLUVIUM_MEMTABLE_BYTES", value_name = "BYTES", default_value_t = quarter_of_the_memory(), hide_default_value = true,
+        help_heading = "Storage"
+    )]
+    pub memtable_bytes: ByteCount,
+
     /// Memory of one shard for the newest row of each series
     #[arg(long, env = "ALLUVIUM_LAST_ROWS_BYTES", value_name = "BYTES", default_value = "64MiB", help_heading = "Storage")]
     pub last_rows_bytes: ByteCount,
@@ -306,22 +314,14 @@ impl Settings {
     }
 }
 
-fn cores() -> u32 {
-    std::thread::available_parallelism().map_or(1, |n| n.get().min(1024) as u32)
+/// In whole MiB, as people would write it.
+fn quarter_of_the_memory() -> ByteCount {
+    ByteCount((machine::memory_bytes() / 4).next_multiple_of(1 << 20))
 }
 
 fn node_name(text: &str) -> Result<String, String> {
     match text.is_empty() || text.contains(|letter: char| letter.is_control() || letter.is_whitespace()) {
         true => Err("a node's name has one letter at least, and no spaces".to_owned()),
         false => Ok(text.to_owned()),
-    }
-}
-
-/// What the machine is called.
-pub(crate) fn machine_name() -> String {
-    let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-    match name.trim() {
-        "" => "node-1".to_owned(),
-        name => name.to_owned(),
     }
 }

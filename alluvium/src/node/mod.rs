@@ -219,6 +219,7 @@ fn cluster_options(settings: &Settings, disk: Arc<dyn Disk>, clock: Clock) -> Cl
         clock,
         seed: seed(),
         flush_bytes: settings.flush_bytes.0 as usize,
+        memtable_bytes: settings.memtable_bytes.0,
         last_rows_bytes: settings.last_rows_bytes.0 as usize,
         max_waiting_bytes: settings.max_waiting_bytes.0 as usize,
         peers: None,

@@ -11,10 +11,10 @@ use cluster::peer::{PeerDoor, PeerSecurity};
 use tokio::net::{TcpListener, TcpSocket};
 
 use super::{Error, exposure, once_left};
-use crate::config::{self, Settings};
+use crate::config::Settings;
 use crate::listen::peers::PeerPort;
 use crate::tls::{self, Tls};
-use crate::tokens;
+use crate::{machine, tokens};
 
 /// Connections that wait to be accepted.
 const BACKLOG: u32 = 1024;
@@ -93,7 +93,7 @@ pub(super) fn peer_options(settings: &Settings, http: SocketAddr, rpc: SocketAdd
     let reached = |given: &Option<String>, bound: SocketAddr| match given {
         Some(address) => address.clone(),
         // Listening everywhere is no address: the machine's name is the best guess.
-        None if bound.ip().is_unspecified() => format!("{}:{}", config::machine_name(), bound.port()),
+        None if bound.ip().is_unspecified() => format!("{}:{}", machine::name(), bound.port()),
         None => bound.to_string(),
     };
     PeerOptions {

@@ -6,20 +6,25 @@ use std::time::Duration;
 use super::{LOG_SLACK_BYTES, Replica};
 use crate::{Error, Result};
 
-/// Memtables may hold this many times the bytes at which one is sealed; then flushes are behind and writes wait.
-const MEMTABLES: u64 = 4;
 /// How long a write waits for a flush before it is refused.
 const MEMORY_WAIT: Duration = Duration::from_secs(2);
 
 impl Replica {
+    /// Whether its memtable is full.
+    pub(crate) fn wants_seal(&self) -> bool {
+        self.parts.store.wants_seal(self.parts.progress.memory.seal_at())
+    }
+
     /// Waits a little where flushes are behind, so that a burst is slowed down before it is refused.
     pub(super) async fn wait_for_memory(&self) -> Result<()> {
         self.parts.room.check()?;
-        let limit = MEMTABLES * self.parts.flush_bytes as u64;
+        let limit = self.parts.progress.memory.limit();
         let full = || self.holds_more_than(limit);
         if !full() {
             return Ok(());
         }
+        // Its share may have shrunk, or it has come to lead, since the last entry.
+        self.parts.progress.wake_upkeep();
         let freed = async {
             loop {
                 let freed = self.parts.progress.freed.notified();
@@ -57,7 +62,7 @@ impl Replica {
     /// moment, instead of the group's end here. One that cannot get files either has no end to what it holds in memory.
     pub(crate) fn may_follow(&self, bytes: usize) -> Result<()> {
         self.parts.log.reserve(bytes + LOG_SLACK_BYTES)?;
-        let limit = 2 * MEMTABLES * self.parts.flush_bytes as u64;
+        let limit = self.parts.progress.memory.limit_without_files();
         if self.lacks_files.load(Ordering::Relaxed) && self.holds_more_than(limit) {
             return Err(Error::Overloaded { what: format!("the memory of {} (points whose files it lacks)", self.parts.name), limit });
         }
@@ -66,7 +71,7 @@ impl Replica {
 
     /// Whether memtables hold more bytes than that. What is noted at each entry may be too much since: files that were missed came.
     fn holds_more_than(&self, bytes: u64) -> bool {
-        self.parts.progress.memtable_bytes.load(Ordering::Relaxed) > bytes && self.parts.store.memtable_bytes() > bytes
+        self.parts.progress.memory.held() > bytes && self.parts.store.memtable_bytes() > bytes
     }
 
     /// Takes note whether there are files that this replica could not get when it last tried.

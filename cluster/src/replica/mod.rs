@@ -52,7 +52,6 @@ pub(crate) struct ReplicaParts {
     pub(crate) metrics: Metrics,
     pub(crate) clock: Clock,
     pub(crate) max_waiting_bytes: usize,
-    pub(crate) flush_bytes: usize,
 }
 
 /// One member of one shard's group.

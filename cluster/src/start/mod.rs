@@ -27,6 +27,7 @@ use crate::cutoffs::Cutoffs;
 use crate::forward::Forwards;
 use crate::health::Health;
 use crate::identity::{Chance, Identity, KnownReplicas};
+use crate::memtables::Memtables;
 use crate::metrics::Metrics;
 use crate::node::Cluster;
 use crate::nodes::{NodeInfo, NodeState, Roles};
@@ -109,6 +110,7 @@ async fn open(options: ClusterOptions, runtimes: Runtimes) -> Result<Arc<Cluster
     let shared = Arc::new(Shared {
         room,
         merge_room: MergeRoom::new(RESERVE_BYTES),
+        memtables: Memtables::new(options.memtable_bytes, options.flush_bytes as u64, metrics.memtable_bytes.clone()),
         health: Arc::new(Health::new()),
         syncer,
         metrics,

@@ -15,6 +15,7 @@ use xxhash_rust::xxh3::xxh3_128;
 use crate::group::{GroupId, Member};
 use crate::health::Health;
 use crate::identity::{Chance, KnownReplicas};
+use crate::memtables::Memtables;
 use crate::metrics::Metrics;
 use crate::nodes::NodeInfo;
 use crate::options::ClusterOptions;
@@ -34,6 +35,7 @@ pub(crate) struct Shared {
     pub(crate) switchboard: Option<Arc<Switchboard>>,
     pub(crate) room: Arc<Room>,
     pub(crate) merge_room: MergeRoom,
+    pub(crate) memtables: Arc<Memtables>,
     pub(super) syncer: Syncer,
     pub(crate) metrics: Metrics,
     pub(crate) chance: Mutex<Chance>,

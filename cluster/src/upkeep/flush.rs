@@ -193,7 +193,7 @@ impl Flushing {
         let since = *self.unflushed_since.get_or_insert_with(Instant::now);
         self.sealed_at = log_bytes.min(self.sealed_at);
         let signs = Signs {
-            is_asked_for: asked.iter().any(|(table, _)| store.has_unflushed(*table)) || store.wants_seal(),
+            is_asked_for: asked.iter().any(|(table, _)| store.has_unflushed(*table)) || self.work.replica.wants_seal(),
             unflushed_for: has_unflushed.then(|| since.elapsed()),
             log_bytes,
             sealed_at: self.sealed_at,

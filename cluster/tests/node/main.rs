@@ -3,6 +3,7 @@
 mod faults;
 mod full_disk;
 mod groups;
+mod memory;
 mod reads;
 mod restart;
 mod schema;
@@ -36,6 +37,7 @@ fn options(disk: &FaultyDisk) -> ClusterOptions {
         clock: Arc::new(|| NOW),
         seed: 7,
         flush_bytes: 16 << 20,
+        memtable_bytes: u64::MAX,
         last_rows_bytes: 1 << 20,
         max_waiting_bytes: 16 << 20,
         peers: None,

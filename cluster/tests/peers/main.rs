@@ -152,6 +152,7 @@ impl World {
             clock: Arc::new(|| NOW),
             seed: 1_000 * (i as u64 + 1) + host.starts,
             flush_bytes: self.flush_bytes,
+            memtable_bytes: u64::MAX,
             last_rows_bytes: 1 << 20,
             max_waiting_bytes: 16 << 20,
             peers: Some(PeerOptions {

@@ -74,6 +74,7 @@ impl Node {
             clock: clock.clone(),
             seed: made.seed,
             flush_bytes: FLUSH_BYTES,
+            memtable_bytes: u64::MAX,
             last_rows_bytes: 1 << 20,
             max_waiting_bytes: 64 << 20,
             peers: made.peers,

@@ -114,7 +114,6 @@ impl Place {
             dir: dir.path().to_owned(),
             shard: ShardId(0),
             replica: ReplicaId(1),
-            flush_bytes: 64 << 20,
             last_rows_bytes: 64 << 20,
             merge_room: Default::default(),
         };

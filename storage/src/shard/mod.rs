@@ -67,8 +67,6 @@ pub struct ShardOptions {
     pub shard: ShardId,
     /// Which replica of it: file names carry it.
     pub replica: ReplicaId,
-    /// Memtable bytes at which the shard asks to be sealed.
-    pub flush_bytes: usize,
     /// Bytes of last rows kept at hand.
     pub last_rows_bytes: usize,
     /// What its merges share with those of the other shards on its disk.
@@ -233,10 +231,10 @@ impl Shard {
         self.state.lock().other(index, membership);
     }
 
-    /// Whether the memtable is so large, or of so many tables, that a seal should be proposed.
-    pub fn wants_seal(&self) -> bool {
+    /// Whether the memtable has so many bytes, or is of so many tables that a seal should be proposed all the same.
+    pub fn wants_seal(&self, bytes: u64) -> bool {
         let state = self.state.lock();
-        state.active_bytes() >= self.options.flush_bytes || state.active_tables() >= MEMTABLE_TABLES
+        state.active_bytes() as u64 >= bytes || state.active_tables() >= MEMTABLE_TABLES
     }
 
     /// Whether there is any row that no file has (of `table`, or of all).

@@ -185,7 +185,6 @@ mod tests {
             dir: "shard".into(),
             shard: ShardId(1),
             replica: ReplicaId(1),
-            flush_bytes: 1 << 20,
             last_rows_bytes: 1 << 20,
             merge_room: Default::default(),
         };

@@ -289,7 +289,6 @@ fn a_shard_that_is_opened_removes_the_folders_of_days_that_have_gone() {
         dir: dir.path().to_owned(),
         shard: ShardId(1),
         replica: ReplicaId(1),
-        flush_bytes: 1 << 20,
         last_rows_bytes: 1 << 20,
         merge_room: Default::default(),
     };

@@ -4,14 +4,13 @@ use std::sync::Arc;
 
 use model::schema::{MAX_TABLES_PER_DATABASE, NewColumn};
 use model::{
-    Catalog, ColumnType, DatabaseSchema, Epoch, FieldColumn, LogIndex, PointBatch, ReplicaId, SeriesKey, ShardId, TableId, TableSchema,
-    Term, Timestamp, Values,
+    Catalog, ColumnType, DatabaseSchema, Epoch, FieldColumn, LogIndex, PointBatch, SeriesKey, TableId, TableSchema, Term, Timestamp, Values,
 };
 use storage::disk::FaultyDisk;
 use storage::entry::{MAX_ENTRY_BYTES, RetryWindow};
-use storage::{Entry, Shard, ShardOptions, WritePart};
+use storage::{Entry, WritePart};
 
-use crate::support::{DATABASE, DIR, EAGER, Rows, apply, catalog, open_on, read, rows, write, write_over};
+use crate::support::{DATABASE, EAGER, Rows, apply, catalog, open_on, read, rows, write, write_over};
 
 /// The catalog as it was before the watch was known and before the phone had its second field.
 fn older() -> Catalog {
@@ -126,20 +125,6 @@ fn many_tables(tables: u32) -> (Catalog, Vec<PointBatch>) {
     (catalog, batches)
 }
 
-/// Opens a shard that never asks to be sealed for its memtable's bytes.
-fn open_with_room() -> Shard {
-    let options = ShardOptions {
-        disk: Arc::new(FaultyDisk::new(3)),
-        dir: DIR.into(),
-        shard: ShardId(3),
-        replica: ReplicaId(1),
-        flush_bytes: usize::MAX,
-        last_rows_bytes: 1 << 20,
-        merge_room: Default::default(),
-    };
-    Shard::open(options).unwrap()
-}
-
 fn write_all(sequence: u64, batches: &[PointBatch]) -> Entry {
     Entry::Write(vec![WritePart {
         origin: 5,
@@ -153,22 +138,22 @@ fn write_all(sequence: u64, batches: &[PointBatch]) -> Entry {
 
 #[test]
 fn a_memtable_of_very_many_tables_asks_to_be_sealed() {
-    let shard = open_with_room();
+    let shard = open_on(&FaultyDisk::new(3), 1).unwrap();
     let (_, batches) = many_tables(MAX_TABLES_PER_DATABASE as u32);
     let (last, rest) = batches.split_last().unwrap();
     apply(&shard, 1, &write_all(1, rest));
     apply(&shard, 2, &write_all(2, rest));
-    assert!(!shard.wants_seal());
+    assert!(!shard.wants_seal(u64::MAX));
     apply(&shard, 3, &write_all(3, std::slice::from_ref(last)));
-    assert!(shard.wants_seal());
+    assert!(shard.wants_seal(u64::MAX));
     apply(&shard, 4, &Entry::Seal);
-    assert!(!shard.wants_seal());
+    assert!(!shard.wants_seal(u64::MAX));
 }
 
 #[test]
 fn a_flush_of_many_tables_is_applied_as_the_log_gives_it_back() {
     const TABLES: usize = 700;
-    let shard = open_with_room();
+    let shard = open_on(&FaultyDisk::new(3), 1).unwrap();
     let (catalog, batches) = many_tables(TABLES as u32);
     apply(&shard, 1, &write_all(1, &batches));
     apply(&shard, 2, &Entry::Seal);

@@ -57,7 +57,6 @@ fn open_child(disk: &FaultyDisk, replica: u128) -> Shard {
         dir: PathBuf::from(CHILD),
         shard: ShardId(9),
         replica: ReplicaId(replica),
-        flush_bytes: 1 << 20,
         last_rows_bytes: 1 << 20,
         merge_room: Default::default(),
     };

@@ -59,7 +59,6 @@ pub(crate) fn open_on(disk: &FaultyDisk, replica: u128) -> Result<Shard> {
         dir: PathBuf::from(DIR),
         shard: ShardId(3),
         replica: ReplicaId(replica),
-        flush_bytes: 1 << 20,
         last_rows_bytes: 1 << 20,
         merge_room: Default::default(),
     })
