@@ -1,0 +1,72 @@
+//! Syncing threads and readers at work beside the owner of a log.
+
+use super::*;
+
+#[test]
+fn on_the_real_disk_threads_sync_many_logs_together_and_readers_read_beside_them() {
+    let dir = tempfile::tempdir().unwrap();
+    let syncer = Syncer::start();
+    std::thread::scope(|scope| {
+        for shard in 0..3u64 {
+            let (syncer, dir) = (syncer.clone(), dir.path().join(format!("shard-{shard}")));
+            scope.spawn(move || {
+                let options = || WalOptions {
+                    disk: Arc::new(RealDisk),
+                    syncer: syncer.clone(),
+                    dir: dir.clone(),
+                    first_segment_bytes: 64 * 1024,
+                    max_segment_bytes: 256 * 1024,
+                };
+                let (mut wal, _) = Wal::open(options()).unwrap();
+                let written: Vec<Record> = (0..400).map(|i| record(1, i, payload(shard, i, (i as usize * 37) % 9000))).collect();
+                for batch in written.chunks(16) {
+                    let reader = wal.reader();
+                    append_synced(&mut wal, batch);
+                    let first = batch[0].index;
+                    assert_eq!(reader.read(first, batch[batch.len() - 1].index.next(), usize::MAX).unwrap(), batch);
+                    if first.0 == 256 {
+                        wal.purge(LogIndex(200)).unwrap();
+                    }
+                }
+                drop(wal);
+                let (wal, opened) = Wal::open(options()).unwrap();
+                let found = all(&wal, &opened);
+                assert!(opened.first.unwrap().1 <= LogIndex(200));
+                assert_eq!(found, written[written.len() - found.len()..]);
+            });
+        }
+    });
+    assert!(Path::new(dir.path()).join("shard-0/hard_state").exists());
+}
+
+#[test]
+fn a_reader_beside_a_truncating_owner_sees_old_or_new_records_and_no_damage() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut wal, _) = Wal::open(WalOptions {
+        disk: Arc::new(RealDisk),
+        syncer: Syncer::inline(),
+        dir: dir.path().join("log"),
+        first_segment_bytes: 64 * 1024,
+        max_segment_bytes: 128 * 1024,
+    })
+    .unwrap();
+    append_synced(&mut wal, &records(0..50, 500));
+    let reader = wal.reader();
+    let stop = std::sync::atomic::AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            while !stop.load(std::sync::atomic::Ordering::Relaxed) {
+                for r in reader.read(LogIndex(0), LogIndex(1000), usize::MAX).unwrap() {
+                    let life = if r.index.0 < 20 { 0 } else { r.term.0 - 1 };
+                    assert_eq!(r.payload, payload(life, r.index.0, 500), "record {}", r.index);
+                }
+            }
+        });
+        for life in 1..60 {
+            wal.truncate(LogIndex(20)).unwrap();
+            let newer: Vec<Record> = (20..60).map(|i| record(life + 1, i, payload(life, i, 500))).collect();
+            append_synced(&mut wal, &newer);
+        }
+        stop.store(true, std::sync::atomic::Ordering::Relaxed);
+    });
+}
