@@ -318,14 +318,13 @@ impl From<DataFusionError> for Error {
             }
         }
         let place = place_of(&e);
-        // Arrow's own readers and writers carry the spill disk's errors as text.
-        if ["max_temp_directory_size", "No space left on device (os error"].iter().any(|full| e.to_string().contains(full)) {
+        if is_spill_full(&e) {
             return Error::OverMemory {
                 message: "what it had to put on disk is over the limit too (setting query_spill_bytes), or the disk is nearly full"
                     .to_owned(),
             };
         }
-        // So are those of whoever reads patterns, and kept as any kind of error.
+        // Whoever reads patterns keeps their errors as text, in any kind of error.
         if let Some((_, wrong)) = e.to_string().split_once("regex parse error:") {
             let why = wrong.lines().find_map(|line| line.strip_prefix("error: ")).unwrap_or("it cannot be read");
             return Error::Sql { message: format!("the regular expression is wrong: {why}"), place };
@@ -357,6 +356,16 @@ impl From<DataFusionError> for Error {
             root => Error::Sql { message: first_line(&root.strip_backtrace()), place },
         }
     }
+}
+
+/// Whether there was no room for what a query puts on disk. Arrow's readers and writers carry that as text, which a value that cannot be
+/// cast may have too.
+fn is_spill_full(e: &DataFusionError) -> bool {
+    let may_be_of_a_disk = match e.find_root() {
+        DataFusionError::ArrowError(source, _) if matches!(source.as_ref(), ArrowError::IoError(..)) => true,
+        _ => may_be_told(e),
+    };
+    may_be_of_a_disk && ["max_temp_directory_size", "No space left on device (os error"].iter().any(|full| e.to_string().contains(full))
 }
 
 /// Whether an error may have come from another node; those that quote the statement come from here.

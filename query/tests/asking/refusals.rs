@@ -273,3 +273,11 @@ async fn every_function_of_a_later_version_is_told_apart_from_a_wrong_one() {
     assert_eq!(node.ask("WITH rate AS (SELECT v AS first FROM phone) SELECT first AS last FROM rate").await, "last\n1.0\n");
     node.cluster.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_text_that_tells_of_a_full_disk_and_is_no_number_is_the_statements_mistake() {
+    let node = Node::start().await;
+    let error = error(&node, "SELECT CAST(said AS BIGINT) FROM (VALUES ('No space left on device (os error 28)')) log(said)").await;
+    assert!(matches!(error, Error::Sql { .. }), "{error}");
+    node.cluster.shutdown().await;
+}
