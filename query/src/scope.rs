@@ -96,8 +96,8 @@ pub(crate) struct Scope {
     pub now: Timestamp,
     /// Rows that its steps give at once.
     pub batch_rows: usize,
-    /// Whether scans say in which order their rows come. Not below window functions: DataFusion turns those round that want the
-    /// opposite order, and of some gives the values of the order that they then have.
+    /// Whether scans say in which order their rows come. Not where nothing needs it: for that order all days are read at once. Nor below
+    /// window functions: DataFusion turns those round that want the opposite order, and of some gives the values of the order that they then have.
     pub declares_order: AtomicBool,
     /// The columns by which it sorts or groups: a scan in the order of one merges more files for it.
     pub orders_used: Mutex<BTreeMap<String, OrderUse>>,

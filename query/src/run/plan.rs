@@ -41,7 +41,7 @@ impl Question {
         let plan = logical(session, sql).await?;
         limits::check_plan(&plan)?;
         allowed::check(&plan)?;
-        scope.declares_order.store(!has_windows(&plan)?, Ordering::Relaxed);
+        scope.declares_order.store(profits_from_order(&plan)?, Ordering::Relaxed);
         *scope.orders_used.lock() = orders_used(&plan)?;
         let plan = match self.options.parameters.is_empty() {
             true => plan,
@@ -109,14 +109,15 @@ impl Question {
     }
 }
 
-/// Whether a plan, or a subquery in it, has window functions.
-fn has_windows(plan: &LogicalPlan) -> Result<bool> {
-    let mut found = false;
+/// Whether a plan, or a subquery in it, sorts or makes groups, and none has window functions.
+fn profits_from_order(plan: &LogicalPlan) -> Result<bool> {
+    let (mut sorts_or_groups, mut has_windows) = (false, false);
     plan.apply_with_subqueries(|step| {
-        found |= matches!(step, LogicalPlan::Window(_));
-        Ok(if found { TreeNodeRecursion::Stop } else { TreeNodeRecursion::Continue })
+        sorts_or_groups |= matches!(step, LogicalPlan::Sort(_) | LogicalPlan::Aggregate(_) | LogicalPlan::Distinct(_));
+        has_windows |= matches!(step, LogicalPlan::Window(_));
+        Ok(TreeNodeRecursion::Continue)
     })?;
-    Ok(found)
+    Ok(sorts_or_groups && !has_windows)
 }
 
 /// The columns by which a plan, or a subquery in it, sorts first or makes groups, by all names that they have on their way there.

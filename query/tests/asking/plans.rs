@@ -56,7 +56,11 @@ async fn days_are_merged_only_where_the_order_of_series_is_told() {
         node.write(&(0..5_000).map(|i| format!("phone,device_id=p{} v={i} {}\n", i % 7, d * day + i)).collect::<String>()).await;
     }
     node.ask("COMPACT").await;
-    for (sql, expected) in [("SELECT time, v FROM phone", [5_000, 5_000]), ("SELECT time, device_id, v FROM phone", [8_192, 1_808])] {
+    for (sql, expected) in [
+        ("SELECT time, v FROM phone", [5_000, 5_000]),
+        ("SELECT time, device_id, v FROM phone", [5_000, 5_000]),
+        ("SELECT time, device_id, v FROM phone ORDER BY device_id NULLS FIRST", [8_192, 1_808]),
+    ] {
         let mut answer = node.engine.run("default", sql, RunOptions::default()).await.unwrap();
         let mut batches = Vec::new();
         while let Some(batch) = answer.next().await {
@@ -75,7 +79,7 @@ async fn very_many_columns_of_days_are_merged_only_where_the_order_of_series_is_
     node.write(&(0..6).map(day).collect::<String>()).await;
     node.ask("COMPACT").await;
     for (sql, devices) in [
-        ("SELECT device_id, f1 FROM w", "aaaaaabbbbbb"),
+        ("SELECT device_id, f1 FROM w", "abababababab"),
         ("SELECT * FROM w", "abababababab"),
         ("SELECT * FROM w ORDER BY device_id, time", "aaaaaabbbbbb"),
     ] {
