@@ -8,6 +8,7 @@
 //! | `extract_equijoin_predicate` | the same, of the conditions of one join |
 //! | `decorrelate_predicate_subquery`, `scalar_subquery_to_join`, `decorrelate_lateral_join` | they took two columns of one name for one, and a column for what is made of it (`same_names`) |
 //! | `common_sub_expression_eliminate` | it computed for all rows what stands in a filter twice and may fail there (`may_fail`) |
+//! | `replace_distinct_aggregate`, `eliminate_join`, `eliminate_duplicated_expr`, `optimize_projections` | they left out what a key seemed to settle (`false_keys`) |
 //! | `FilterPushdown` | left out: it knew columns by their names, and took the time of one table for that of another |
 //! | `LimitAggregation` | it looked for NaN, which equals nothing, among the groups that it kept, and gave it the place of any other value; and made room for ten times as many as a limit allows |
 //! | `ProjectionPushdown` | what is asked of some rows was computed for all: `a / b` below the filter `b > 0` |
@@ -37,7 +38,7 @@ use datafusion::physical_plan::projection::{ProjectionExec, remove_unnecessary_p
 use datafusion::physical_plan::sorts::sort::SortExec;
 use datafusion::physical_plan::{ChildrenPropertiesMode, ExecutionPlan, ReplaceChildrenOptions};
 
-use super::{lists, may_fail, same_names};
+use super::{false_keys, lists, may_fail, same_names};
 
 /// Rows that a sort may keep in memory; for more it sorts all.
 const MAX_KEPT_ROWS: usize = 1_000_000;
@@ -59,6 +60,10 @@ pub(crate) fn optimizer_rules() -> Vec<Rule> {
         ("scalar_subquery_to_join", same_names::values),
         ("decorrelate_lateral_join", same_names::lateral),
         ("common_sub_expression_eliminate", common_parts),
+        ("replace_distinct_aggregate", false_keys::unknown),
+        ("eliminate_join", false_keys::unknown),
+        ("eliminate_duplicated_expr", false_keys::unknown),
+        ("optimize_projections", false_keys::unknown),
     ];
     for (name, careful) in all {
         let rule = rules.iter_mut().find(|rule| rule.name() == name).expect("DataFusion has this rule");
