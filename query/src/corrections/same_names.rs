@@ -3,7 +3,7 @@
 //!
 //! DataFusion makes a join of it. What is compared with the rows around goes up there, where the subquery is one table and either column is its
 //! `room` (datafusion-optimizer 55.2, `PullUpCorrelatedExpr`). So before that they get names of their own. In a subquery within the one that
-//! becomes a table they cannot: there such a statement is refused.
+//! becomes a table they cannot: there such a statement is refused. Nor does DataFusion bring a column up through one that has a name.
 //!
 //! An aggregate above it gets a group for each value of what goes up, so that each row around finds its own. DataFusion sends up the column
 //! also where something made of it is compared: of `WHERE t.time::date = p.time::date` each instant of the day would answer. So what is
@@ -94,18 +94,13 @@ fn lateral_of(right: &mut Arc<LogicalPlan>) -> Option<&mut Subquery> {
 
 /// Whether that was needed, be it for one of the aggregates that `matter`.
 fn give_own_names(subquery: &mut Subquery, matter: fn(&Aggregate) -> bool, config: &dyn OptimizerConfig) -> Result<bool> {
-    if mixed_up(&subquery.subquery)?.is_none() && !splits_groups(&subquery.subquery, matter) {
+    let opened = with_open_tables(subquery.subquery.as_ref().clone())?;
+    if !opened.transformed && mixed_up(&opened.data)?.is_none() && !splits_groups(&opened.data, matter) {
         return Ok(false);
     }
-    let plan = subquery.subquery.as_ref().clone().transform_down(|step| match step {
+    let plan = opened.data.transform_down(|step| match step {
         LogicalPlan::Filter(filter) if filter.predicate.contains_outer() => with_own_names(filter, config).map(Transformed::yes),
-        LogicalPlan::Projection(_)
-        | LogicalPlan::Aggregate(_)
-        | LogicalPlan::Filter(_)
-        | LogicalPlan::Sort(_)
-        | LogicalPlan::Limit(_)
-        | LogicalPlan::Distinct(_) => Ok(Transformed::no(step)),
-        // The columns of all others stay as they are when something goes up through them.
+        _ if takes_more_columns(&step) => Ok(Transformed::no(step)),
         _ => Ok(Transformed::new(step, false, TreeNodeRecursion::Jump)),
     })?;
     if let Some(name) = mixed_up(&plan.data)? {
@@ -122,6 +117,28 @@ fn give_own_names(subquery: &mut Subquery, matter: fn(&Aggregate) -> bool, confi
     }
     subquery.subquery = Arc::new(plan.data);
     Ok(true)
+}
+
+/// Whether a step gets the columns that go up through it: those of all others stay as they are.
+fn takes_more_columns(step: &LogicalPlan) -> bool {
+    use LogicalPlan::{Aggregate, Distinct, Filter, Limit, Projection, Sort};
+    matches!(step, Projection(_) | Aggregate(_) | Filter(_) | Sort(_) | Limit(_) | Distinct(_))
+}
+
+/// A subquery with a name becomes a projection that gives its columns that name, where it compares one that it does not show.
+fn with_open_tables(step: LogicalPlan) -> Result<Transformed<LogicalPlan>> {
+    if !takes_more_columns(&step) && !matches!(step, LogicalPlan::SubqueryAlias(_)) {
+        return Ok(Transformed::no(step));
+    }
+    step.map_children(with_open_tables)?.transform_data(|step| {
+        let LogicalPlan::SubqueryAlias(table) = &step else { return Ok(Transformed::no(step)) };
+        if going_up(&table.input, &mut None)?.iter().all(|column| table.input.schema().has_column(column)) {
+            return Ok(Transformed::no(step));
+        }
+        let columns = table.input.schema().columns().into_iter().zip(table.schema.columns());
+        let named = columns.map(|(within, shown)| Expr::Column(within).alias_qualified(shown.relation, shown.name));
+        Ok(Transformed::yes(LogicalPlan::Projection(Projection::try_new(named.collect(), table.input.clone())?)))
+    })
 }
 
 /// The filter, and below it what it compares with the rows around, once more: one side of `=` as a whole, else the columns. Its other terms
