@@ -4,6 +4,9 @@
 //! outer join, or among the groups of ROLLUP, CUBE and GROUPING SETS, the column is NULL too, but DataFusion goes on to think so
 //! (datafusion-physical-expr 55.2, `EquivalenceGroup::join`). [`Forgetting`] puts a [`ForgetExec`] there, which passes rows on and
 //! says nothing of them. It travels to other nodes with the plan, because they conclude anew.
+//!
+//! One stands above a UNION ALL, too, of which a part has equal columns. A sort would go into each part and lose one of them there, and the
+//! plan be refused for lack of its order (`calculate_union`).
 
 use std::fmt;
 use std::sync::Arc;
@@ -12,11 +15,13 @@ use datafusion::common::config::ConfigOptions;
 use datafusion::common::tree_node::{Transformed, TreeNode, TreeNodeRecursion};
 use datafusion::common::{JoinType, Result, Statistics};
 use datafusion::execution::{SendableRecordBatchStream, TaskContext};
+use datafusion::physical_expr::expressions::Column;
 use datafusion::physical_expr::{EquivalenceProperties, PhysicalExpr};
 use datafusion::physical_optimizer::PhysicalOptimizerRule;
 use datafusion::physical_plan::aggregates::AggregateExec;
 use datafusion::physical_plan::joins::{HashJoinExec, NestedLoopJoinExec, SortMergeJoinExec};
 use datafusion::physical_plan::statistics::{ChildStats, StatisticsArgs};
+use datafusion::physical_plan::union::UnionExec;
 use datafusion::physical_plan::{
     ChildrenPropertiesMode, DisplayAs, DisplayFormatType, ExecutionPlan, ExecutionPlanProperties, Partitioning, PlanProperties,
     ReplaceChildrenOptions,
@@ -29,7 +34,8 @@ pub(crate) struct Forgetting;
 impl PhysicalOptimizerRule for Forgetting {
     fn optimize(&self, plan: Arc<dyn ExecutionPlan>, _config: &ConfigOptions) -> Result<Arc<dyn ExecutionPlan>> {
         let plan = plan.transform_up(|step| {
-            if step.downcast_ref::<AggregateExec>().is_some_and(|aggregate| !aggregate.group_expr().is_single()) {
+            let has_sets = step.downcast_ref::<AggregateExec>().is_some_and(|aggregate| !aggregate.group_expr().is_single());
+            if has_sets || (step.is::<UnionExec>() && step.children().into_iter().any(has_equal_columns)) {
                 return Ok(Transformed::yes(Arc::new(ForgetExec::new(step)) as Arc<dyn ExecutionPlan>));
             }
             let Some(absent) = perhaps_absent(&step) else { return Ok(Transformed::no(step)) };
@@ -55,6 +61,10 @@ impl PhysicalOptimizerRule for Forgetting {
     fn schema_check(&self) -> bool {
         true
     }
+}
+
+fn has_equal_columns(rows: &Arc<dyn ExecutionPlan>) -> bool {
+    rows.equivalence_properties().eq_group().iter().any(|equal| equal.iter().filter(|value| value.is::<Column>()).count() > 1)
 }
 
 /// Of a join, the inputs for whose rows there may be NULL.
