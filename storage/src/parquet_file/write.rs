@@ -28,7 +28,7 @@ use super::encoding::{self, Effort, ROW_GROUP_ROWS, TRIAL_ROWS};
 use super::pages::{self, Page};
 use super::tag_column::TagColumn;
 use super::{ParquetFiles, names};
-use crate::batch_bytes::{BATCH_BYTES, bytes_of, rows_within};
+use crate::batch_bytes::{BATCH_BYTES, bytes_of, rows_within, trimmed};
 use crate::disk::WriteFile;
 use crate::key_columns::KeyColumns;
 use crate::manifest::FileMeta;
@@ -208,7 +208,8 @@ impl FileWriter {
         self.take_note(batch);
         match (&mut self.encoder, self.new.effort) {
             (None, Effort::Rich) => {
-                self.waiting.push(batch.clone());
+                // They may be the few of this day among large rows of others.
+                self.waiting.push(trimmed(batch.clone()));
                 self.waiting_bytes += bytes_of(batch);
                 if self.rows >= TRIAL_ROWS as u64 || self.waiting_bytes >= WAITING_BYTES {
                     self.choose()?;

@@ -13,7 +13,7 @@ use storage::Result;
 use storage::compaction::{Eagerness, Step, compact, plan};
 use storage::disk::FaultyDisk;
 use storage::manifest::{FileMeta, Manifest, ManifestEdit};
-use storage::parquet_file::ParquetFiles;
+use storage::parquet_file::{Effort, ParquetFiles};
 
 use crate::support::*;
 
@@ -187,6 +187,17 @@ fn large_rows_are_flushed_and_compacted_a_few_at_a_time() {
         times.extend_from_slice(batch.column(0).as_primitive::<TimestampNanosecondType>().values());
     }
     assert_eq!(times, (0..ROWS).map(|i| today().start() + i).collect::<Vec<_>>());
+}
+
+#[test]
+fn a_row_that_waits_for_the_choice_of_encodings_keeps_no_texts_of_rows_that_were_beside_it() {
+    let row = |i: i64, bytes: usize| (((None, None), today().start() + i), Fields { note: Some("x".repeat(bytes)), ..Fields::default() });
+    let both = batch(&Model::from([row(0, 20), row(1, 1 << 20)]));
+    let mut file = files_on(&FaultyDisk::new(1)).create(new_file(Some(TODAY), Effort::Rich)).unwrap();
+    file.write(&both.slice(0, 1)).unwrap();
+    let large = both.column(7).as_string_view().data_buffers().last().unwrap().clone();
+    drop(both);
+    assert_eq!((large.len() >> 20, large.strong_count()), (1, 1));
 }
 
 #[test]

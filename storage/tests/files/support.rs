@@ -162,19 +162,14 @@ pub(crate) fn everything() -> ScanRequest {
     ScanRequest::whole(&table(), 1_000)
 }
 
+pub(crate) fn new_file(day: Option<i32>, effort: Effort) -> NewFile {
+    let (from, to, range_version) = (LogIndex(0), LogIndex(9), Epoch(1));
+    NewFile { database: "default".into(), table: table(), day, level: 0, from, to, range_version, effort }
+}
+
 /// Writes the rows as one file.
 pub(crate) fn write(files: &Arc<ParquetFiles>, rows: &Model, day: Option<i32>, effort: Effort) -> Result<FileMeta> {
-    let new = NewFile {
-        database: "default".into(),
-        table: table(),
-        day,
-        level: 0,
-        from: LogIndex(0),
-        to: LogIndex(9),
-        range_version: Epoch(1),
-        effort,
-    };
-    let mut file = files.create(new)?;
+    let mut file = files.create(new_file(day, effort))?;
     for batch in batches(rows, 777) {
         file.write(&batch)?;
     }
