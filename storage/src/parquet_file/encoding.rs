@@ -160,7 +160,12 @@ pub(crate) fn properties(table: &TableSchema, schema: &Schema, choices: &[Choice
     for ((field, kind), &choice) in schema.fields().iter().zip(kinds(table)).zip(choices) {
         debug_assert!(!matches!(field.data_type(), DataType::Struct(_)), "a column is a leaf");
         builder = with_choice(builder, field, choice);
-        builder = builder.set_column_compression(ColumnPath::new(vec![field.name().clone()]), compression(effort, kind));
+        let path = ColumnPath::new(vec![field.name().clone()]);
+        if kind == Some(ColumnKind::Field(ColumnType::Str)) {
+            // Of some texts the library finds no short upper bound, and would put a megabyte into the footer for each page.
+            builder = builder.set_column_statistics_enabled(path.clone(), EnabledStatistics::Chunk);
+        }
+        builder = builder.set_column_compression(path, compression(effort, kind));
     }
     builder.build()
 }

@@ -377,13 +377,10 @@ fn upper_bound(text: &[u8]) -> Vec<u8> {
     if start.len() == text.len() {
         return text.to_vec();
     }
-    // The last ASCII letter that has a next one is raised, and what follows it is left out: still text.
-    match start.iter().rposition(|&b| b < 0x7f) {
-        Some(last) => {
-            let mut bound = start[..=last].to_vec();
-            bound[last] += 1;
-            bound
-        }
+    // The last letter that has a next one is raised, and what follows it is left out: still text.
+    let letters = std::str::from_utf8(start).unwrap_or_default().char_indices();
+    match letters.rev().find_map(|(at, letter)| Some((at, (letter..=char::MAX).nth(1)?))) {
+        Some((at, next)) => [&start[..at], next.to_string().as_bytes()].concat(),
         None => text.to_vec(),
     }
 }
@@ -482,6 +479,15 @@ mod tests {
             let file = file(&batches, compression);
             prop_assert_eq!(&read(&file), &rows);
             check_index(&file, &rows);
+        }
+    }
+
+    #[test]
+    fn a_long_text_of_any_script_has_a_short_bound_above_it() {
+        for letter in ["a", "\u{7f}", "я", "語", "\u{d7ff}", "a\u{10ffff}"] {
+            let text = letter.repeat(1_000);
+            let bound = String::from_utf8(upper_bound(text.as_bytes())).unwrap();
+            assert!(bound > text && bound.len() <= BOUND_BYTES + 1, "{bound:?}");
         }
     }
 
