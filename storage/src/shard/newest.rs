@@ -24,8 +24,9 @@ const RECALL_WHOLE_ROWS: u64 = 50_000_000;
 /// The span of time that is looked at first, back from the newest row of all, and how many times longer each further one is.
 const FIRST_NS: i64 = 15 * 60 * 1_000_000_000;
 const TIMES_LONGER: i64 = 4;
-/// So many devices are read apart from the others; of more, the whole span is.
+/// So many devices, with names of so many bytes together, are read apart from the others; of more, the whole span is.
 const FEW_DEVICES: usize = 1_000;
+const FEW_NAMES_BYTES: usize = 1 << 20;
 
 impl Shard {
     /// Reads the newest rows of tables whose files hold rows from before this process, so that they are at hand again. Ends soon once
@@ -106,7 +107,7 @@ impl Shard {
                 let device = columns.first().filter(|device| device.is_valid(row));
                 devices.insert(device.map(|device| device.value(row).to_owned()));
             }
-            if devices.len() > FEW_DEVICES {
+            if devices.len() > FEW_DEVICES || devices.iter().flatten().map(String::len).sum::<usize>() > FEW_NAMES_BYTES {
                 return Ok(Some(Vec::new()));
             }
         }
