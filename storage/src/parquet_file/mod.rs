@@ -14,6 +14,7 @@ mod open_files;
 mod pages;
 mod prune;
 mod read;
+mod sections;
 mod tag_column;
 mod write;
 

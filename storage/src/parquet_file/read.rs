@@ -22,7 +22,7 @@ use parquet::arrow::PARQUET_FIELD_ID_META_KEY;
 use parquet::arrow::ProjectionMask;
 use parquet::arrow::arrow_reader::{
     ArrowPredicate, ArrowPredicateFn, ArrowReaderMetadata, ArrowReaderOptions, ParquetRecordBatchReader, ParquetRecordBatchReaderBuilder,
-    RowFilter,
+    RowFilter, RowSelection,
 };
 use parquet::errors::ParquetError;
 use parquet::file::metadata::{PageIndexPolicy, ParquetMetaData, ParquetMetaDataReader};
@@ -32,14 +32,17 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use super::pages::{self, Page};
 use super::prune::{self, Wanted};
+use super::sections;
 use crate::batch_bytes::{VALUE_BYTES, batch_rows, trimmed};
 use crate::disk::{Disk, ReadAt};
 use crate::manifest::FileMeta;
-use crate::scan::{Rows, ScanColumn, ScanRequest, TagFilter, schema_of};
+use crate::scan::{Rows, ScanColumn, ScanRequest, TagFilter, one_after_the_other, schema_of};
 use crate::{Error, Result};
 
 /// What every Parquet file begins with.
 const MAGIC: &[u8; 4] = b"PAR1";
+/// Where its texts make the batches of a file so many times shorter, it is read in [`sections`].
+const SHORTER_BY_TEXTS: usize = 8;
 
 /// An open file: its footer and page checksums at hand.
 pub struct ParquetFile {
@@ -50,8 +53,8 @@ pub struct ParquetFile {
     arrow: ArrowReaderMetadata,
     /// Which leaf holds which column; time is under `None`.
     leaves: Vec<Option<ColumnId>>,
-    /// Bytes of each leaf's values, of the page with the largest: a batch has as many rows as these allow.
-    value_bytes: Vec<u64>,
+    /// Bytes of each leaf's texts a row, of the page with the largest: a batch has as many rows as these allow.
+    text_bytes: Vec<u64>,
     min_time: i64,
     max_time: i64,
 }
@@ -172,9 +175,9 @@ impl ParquetFile {
             let id = id.ok_or_else(|| corrupt(&path, start, format!("column {} has no id", field.name())))?;
             leaves.push(id.checked_sub(1).map(|id| ColumnId(id as u16)));
         }
-        let value_bytes = (0..leaves.len()).map(|leaf| largest_values(arrow.metadata(), leaf)).collect();
+        let text_bytes = (0..leaves.len()).map(|leaf| sections::largest_texts(arrow.metadata(), leaf)).collect();
         let (min_time, max_time) = (meta.min_time, meta.max_time);
-        Ok(ParquetFile { path: path.into(), file, len, pages: pages.into(), arrow, leaves, value_bytes, min_time, max_time })
+        Ok(ParquetFile { path: path.into(), file, len, pages: pages.into(), arrow, leaves, text_bytes, min_time, max_time })
     }
 
     /// Rows in it.
@@ -243,58 +246,95 @@ impl ParquetFile {
     /// The rows that the request wants, in order of (series key, time). Columns that the file lacks are null. Batches have
     /// fewer rows than asked for where rows are large, so that one takes about 4 MiB at most, besides a page of each column.
     pub fn scan(self: &Arc<Self>, request: &ScanRequest) -> Result<Rows> {
-        let leaf_of = |id: Option<ColumnId>| self.leaves.iter().position(|leaf| *leaf == id);
-        let time_leaf = leaf_of(None).ok_or_else(|| corrupt(&self.path, self.len, "it has no column for time"))?;
-        let mut tags = Vec::new();
-        for filter in &request.tags {
-            match leaf_of(Some(filter.column)) {
-                Some(leaf) => tags.push((leaf, filter)),
-                // Every row of this file lacks the tag.
-                None if filter.values.iter().any(Option::is_none) => {}
-                None => return Ok(Box::new(std::iter::empty())),
-            }
-        }
-        let wanted = Wanted { times: request.times.clone(), time_leaf, tags };
         let metadata = self.arrow.metadata();
+        let Some(wanted) = self.wanted(request)? else { return Ok(Box::new(std::iter::empty())) };
         let groups = prune::row_groups(metadata, &wanted);
         if groups.is_empty() {
             return Ok(Box::new(std::iter::empty()));
         }
-        let leaf = |column: &ScanColumn| match column {
-            ScanColumn::Time => Some(time_leaf),
-            ScanColumn::Column(id) => leaf_of(Some(*id)),
+        let leaves: Vec<usize> = request.projection.iter().filter_map(|column| self.leaf_of(*column)).collect();
+        // A column that the table has got since is all null, and takes its room all the same.
+        let other_bytes = (request.projection.len() * VALUE_BYTES) as u64;
+        let shortest = batch_rows(other_bytes + leaves.iter().map(|&leaf| self.text_bytes[leaf]).sum::<u64>(), request.batch_rows);
+        if shortest * SHORTER_BY_TEXTS > batch_rows(other_bytes, request.batch_rows) {
+            return self.decode(request, &wanted, &groups, prune::pages(metadata, &groups, &wanted), shortest);
+        }
+        let mut parts = Vec::new();
+        for group in groups {
+            let (rows, pages) = (metadata.row_group(group).num_rows() as usize, prune::pages(metadata, &[group], &wanted));
+            for section in sections::of_group(metadata, group, &leaves, other_bytes, request.batch_rows) {
+                let all = RowSelection::from_consecutive_ranges([section.rows].into_iter(), rows);
+                parts.push((group, pages.as_ref().map(|pages| pages.intersection(&all)).unwrap_or(all), section.batch_rows));
+            }
+        }
+        parts.retain(|(_, rows, _)| rows.selects_any());
+        let (file, request) = (self.clone(), request.clone());
+        Ok(one_after_the_other(parts.into_iter().map(move |(group, rows, batch_rows)| {
+            let wanted = file.wanted(&request)?.expect("the same is wanted as before");
+            file.decode(&request, &wanted, &[group], Some(rows), batch_rows)
+        })))
+    }
+
+    fn leaf_of(&self, column: ScanColumn) -> Option<usize> {
+        let id = match column {
+            ScanColumn::Time => None,
+            ScanColumn::Column(id) => Some(id),
         };
-        let leaves: Vec<Option<usize>> = request.projection.iter().map(leaf).collect();
+        self.leaves.iter().position(|leaf| *leaf == id)
+    }
+
+    /// What the request wants of this file; `None`: a tag that all its rows lack.
+    fn wanted<'a>(&self, request: &'a ScanRequest) -> Result<Option<Wanted<'a>>> {
+        let time_leaf = self.leaf_of(ScanColumn::Time).ok_or_else(|| corrupt(&self.path, self.len, "it has no column for time"))?;
+        let mut tags = Vec::new();
+        for filter in &request.tags {
+            match self.leaf_of(ScanColumn::Column(filter.column)) {
+                Some(leaf) => tags.push((leaf, filter)),
+                None if filter.values.iter().any(Option::is_none) => {}
+                None => return Ok(None),
+            }
+        }
+        Ok(Some(Wanted { times: request.times.clone(), time_leaf, tags }))
+    }
+
+    /// The wanted ones of some `rows` of these row groups, or of all.
+    fn decode(
+        self: &Arc<Self>,
+        request: &ScanRequest,
+        wanted: &Wanted<'_>,
+        groups: &[usize],
+        rows: Option<RowSelection>,
+        batch_rows: usize,
+    ) -> Result<Rows> {
+        let leaves: Vec<Option<usize>> = request.projection.iter().map(|column| self.leaf_of(*column)).collect();
         let mut projected: Vec<usize> = leaves.iter().copied().flatten().collect();
         projected.sort_unstable();
         projected.dedup();
         let place = |leaf: usize| projected.binary_search(&leaf).expect("every leaf of the output is projected");
-        // A column that the table has got since is all null, and takes its room all the same.
-        let row_bytes = leaves.iter().map(|leaf| leaf.map_or(VALUE_BYTES as u64, |leaf| self.value_bytes[leaf])).sum();
         let sources = leaves.into_iter().map(|leaf| leaf.map(place)).collect();
 
         let failed = Arc::new(Mutex::new(None));
         let reader = CheckedReader { file: self.clone(), failed: failed.clone(), stopped: request.stopped.clone() };
-        let parquet_schema = metadata.file_metadata().schema_descr();
+        let parquet_schema = self.arrow.metadata().file_metadata().schema_descr();
         let has_other_times = self.min_time < *request.times.start() || self.max_time > *request.times.end();
         let decoded = guarded(&self.path, 0, || {
             let mut builder = ParquetRecordBatchReaderBuilder::new_with_metadata(reader, self.arrow.clone())
                 .with_projection(ProjectionMask::leaves(parquet_schema, projected.iter().copied()))
-                .with_batch_size(batch_rows(row_bytes, request.batch_rows));
-            if let Some(selection) = prune::pages(metadata, &groups, &wanted) {
-                builder = builder.with_row_selection(selection);
+                .with_batch_size(batch_rows);
+            if let Some(rows) = rows {
+                builder = builder.with_row_selection(rows);
             }
             let mut predicates: Vec<Box<dyn ArrowPredicate>> = Vec::new();
             for (leaf, filter) in &wanted.tags {
                 predicates.push(tag_predicate(ProjectionMask::leaves(parquet_schema, [*leaf]), filter));
             }
             if has_other_times {
-                predicates.push(time_predicate(ProjectionMask::leaves(parquet_schema, [time_leaf]), request.times.clone()));
+                predicates.push(time_predicate(ProjectionMask::leaves(parquet_schema, [wanted.time_leaf]), request.times.clone()));
             }
             if !predicates.is_empty() {
                 builder = builder.with_row_filter(RowFilter::new(predicates));
             }
-            builder.with_row_groups(groups.clone()).build().map_err(|e| e.to_string())
+            builder.with_row_groups(groups.to_vec()).build().map_err(|e| e.to_string())
         });
         let decoded = match (decoded, failed.lock().take()) {
             (Ok(decoded), _) => decoded,
@@ -305,19 +345,6 @@ impl ParquetFile {
         // A few rows of a page keep all of it alive, and the decoder names it anew for each run of them: it would be counted as often.
         Ok(if has_other_times || !wanted.tags.is_empty() { Box::new(rows.map(|batch| batch.map(trimmed))) } else { Box::new(rows) })
     }
-}
-
-/// Bytes of a value of a leaf, on average in the page where that is the most.
-fn largest_values(metadata: &ParquetMetaData, leaf: usize) -> u64 {
-    let groups = metadata.row_groups().iter().zip(metadata.offset_index().into_iter().flatten());
-    let pages = groups.filter_map(|(group, leaves)| leaves.get(leaf).map(|index| (group.num_rows(), index)));
-    let averages = pages.flat_map(|(rows, index)| {
-        let starts = index.page_locations().iter().map(|page| page.first_row_index);
-        let ends = starts.clone().skip(1).chain([rows]);
-        let texts = index.unencoded_byte_array_data_bytes().map_or(&[] as &[i64], Vec::as_slice);
-        starts.zip(ends).zip(texts).map(|((start, end), &bytes)| bytes.max(0).unsigned_abs().div_ceil((end - start).max(1).unsigned_abs()))
-    });
-    VALUE_BYTES as u64 + averages.max().unwrap_or(0)
 }
 
 fn load_arrow(metadata: ParquetMetaData) -> std::result::Result<ArrowReaderMetadata, ParquetError> {

@@ -22,6 +22,7 @@ use arrow::record_batch::RecordBatch;
 use model::{ColumnId, ColumnKind, ColumnType, TableSchema};
 
 pub(crate) use self::key_filter::KeyFilter;
+pub(crate) use self::parts::one_after_the_other;
 pub use self::sweep::Sweep;
 pub use self::view::View;
 pub(crate) use self::within::within;

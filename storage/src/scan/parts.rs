@@ -7,7 +7,7 @@ use arrow::record_batch::RecordBatch;
 
 use super::{Rows, ScanColumn, ScanRequest, within};
 use crate::Result;
-use crate::batch_bytes::{BATCH_BYTES, bytes_of};
+use crate::batch_bytes::{BATCH_BYTES, bytes_of, trimmed};
 use crate::manifest::FileMeta;
 use crate::memtable::Sorted;
 use crate::merge::{layout, merge};
@@ -102,7 +102,11 @@ pub(super) fn overlapping<T: Ord>(parts: Vec<Part>, range: impl Fn(&Part) -> (T,
 /// The rows of one group after the other. A group is opened when the one before it has ended: open files and memory are those
 /// of one group.
 pub(super) fn read_groups(groups: Vec<Vec<Part>>, parquet: Arc<ParquetFiles>, request: ScanRequest) -> Rows {
-    let mut groups = groups.into_iter();
+    one_after_the_other(groups.into_iter().map(move |group| read_group(group, &parquet, &request)))
+}
+
+/// The rows of all these, each opened when the one before has ended. After an error there is nothing more.
+pub(crate) fn one_after_the_other(mut all: impl Iterator<Item = Result<Rows>> + Send + 'static) -> Rows {
     let mut current: Option<Rows> = None;
     let mut failed = false;
     Box::new(std::iter::from_fn(move || {
@@ -111,7 +115,8 @@ pub(super) fn read_groups(groups: Vec<Vec<Part>>, parquet: Arc<ParquetFiles>, re
                 failed = batch.is_err();
                 return Some(batch);
             }
-            match read_group(groups.next()?, &parquet, &request) {
+            current = None;
+            match all.next()? {
                 Ok(rows) => current = Some(rows),
                 Err(error) => {
                     failed = true;
@@ -142,7 +147,8 @@ pub(super) fn few_together(rows: Rows, batch_rows: usize) -> Rows {
             bytes += bytes_of(&next);
             few.push(next);
         }
-        Some(Ok(concat_batches(&few[0].schema(), &few).expect("batches of one scan have one schema")))
+        // Each names the page that its texts are in, and whoever counts memory would count that as often.
+        Some(Ok(trimmed(concat_batches(&few[0].schema(), &few).expect("batches of one scan have one schema"))))
     }))
 }
 

@@ -197,6 +197,30 @@ fn many_row_groups_are_pruned_without_losing_a_row() {
     }
 }
 
+#[test]
+fn a_few_large_texts_leave_the_batches_of_the_other_rows_long_and_the_footer_small() {
+    let disk = FaultyDisk::new(1);
+    let files = files_on(&disk);
+    let row = |i: i64| {
+        // No letter of the large ones has a next one of its length.
+        let note = if (30_000..30_020).contains(&i) { "\u{7f}".repeat(1 << 20) + &i.to_string() } else { format!("no short note, {i}") };
+        (((Some(format!("device-{}", i / 20_000)), None), today().start() + i), Fields { note: Some(note), ..Fields::default() })
+    };
+    let rows: Model = (0..140_000).map(row).collect();
+    for effort in [Effort::Cheap, Effort::Rich] {
+        let meta = write(&files, &rows, Some(TODAY), effort).unwrap();
+        assert!(meta.tail_bytes < 3 << 20, "a tail of {} bytes", meta.tail_bytes);
+        let batches = scan(&files, &meta, &everything());
+        assert!(batches.len() < 300, "{} batches", batches.len());
+        assert!(batches.iter().all(|batch| batch.column(7).as_string_view().total_buffer_bytes_used() < 6 << 20));
+        assert!(rows_of(&batches) == rows);
+        let tags = vec![TagFilter { column: ColumnId(0), values: vec![Some("device-1".to_owned()), Some("device-6".to_owned())] }];
+        let some = ScanRequest { times: today().start() + 30_010..=today().start() + 135_000, tags, ..everything() };
+        let expected: Model = (30_010..40_000).chain(120_000..=135_000).map(row).collect();
+        assert!(rows_of(&scan(&files, &meta, &some)) == expected);
+    }
+}
+
 /// The Parquet library looks at all rows' tags while it opens a scan that is filtered by one.
 #[test]
 fn a_scan_that_nobody_waits_for_reads_no_further_page() {
