@@ -137,7 +137,7 @@ fn compared(part: &mut Expr) -> Vec<&mut Expr> {
 }
 
 /// The call of a function with these values, as a statement writes it.
-fn call(name: &str, values: [ast::Expr; 2]) -> ast::Expr {
+pub(crate) fn call(name: &str, values: [ast::Expr; 2]) -> ast::Expr {
     let args = values.map(|value| FunctionArg::Unnamed(FunctionArgExpr::Expr(value))).into();
     ast::Expr::Function(ast::Function {
         name: ObjectName::from(Ident::new(name)),

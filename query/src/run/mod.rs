@@ -4,6 +4,7 @@
 //! anything, because until then a query can begin [`anew`].
 
 mod anew;
+mod parameters;
 pub(crate) mod plan;
 
 use std::collections::BTreeSet;

@@ -2,13 +2,13 @@
 //!
 //! Subqueries that stand for one value are asked first, and that value takes their place.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use datafusion::catalog::cte_worktable::CteWorkTable;
+use datafusion::common::ScalarValue;
 use datafusion::common::tree_node::TreeNodeRecursion;
-use datafusion::common::{ParamValues, ScalarValue};
 use datafusion::datasource::source_as_provider;
 use datafusion::execution::session_state::SessionState;
 use datafusion::logical_expr::{Expr, LogicalPlan, LogicalPlanBuilder};
@@ -18,13 +18,12 @@ use datafusion::sql::sqlparser::ast;
 use futures::TryStreamExt;
 use futures::future::try_join_all;
 
-use super::Question;
+use super::{Question, parameters};
 use crate::corrections::natural::PlainNames;
 use crate::corrections::{ignored, named_casts, not_in, short_texts, using, windows};
 use crate::dialect::Statements;
 use crate::distribute::placement::shards_of;
 use crate::distribute::{Course, gathered};
-use crate::engine::Parameter;
 use crate::error::Error;
 use crate::scope::{OrderUse, Scope};
 use crate::subqueries::{Answers, subqueries};
@@ -38,19 +37,47 @@ impl Question {
         session: &SessionState,
         sql: &str,
     ) -> Result<(LogicalPlan, Arc<dyn ExecutionPlan>, bool)> {
-        let plan = logical(session, sql).await?;
+        let plan = self.logical(session, sql).await?;
         limits::check_plan(&plan)?;
         allowed::check(&plan)?;
         scope.declares_order.store(profits_from_order(&plan)?, Ordering::Relaxed);
         *scope.orders_used.lock() = orders_used(&plan)?;
-        let plan = match self.options.parameters.is_empty() {
-            true => plan,
-            false => plan.with_param_values(values(&self.options.parameters))?,
-        };
         let plan = not_in::with_nulls(plan)?;
         let (plan, answered) = self.with_answers(scope, session, plan).await?;
         let steps = session.create_physical_plan(&plan).await?;
         Ok((plan, steps, answered))
+    }
+
+    /// The plan of the text as it is written.
+    async fn logical(&self, session: &SessionState, sql: &str) -> Result<LogicalPlan> {
+        let mut statement = self.statement(session, sql)?;
+        let names = in_sql(&mut statement).map(|asked| PlainNames::of(asked)).unwrap_or_default();
+        let plan = self.planned(session, statement, sql).await?;
+        names.check(&plan)?;
+        Ok(plan)
+    }
+
+    /// The plan of the statement that the text is.
+    async fn planned(&self, session: &SessionState, statement: Statement, sql: &str) -> Result<LogicalPlan> {
+        let refused = match session.statement_to_plan(statement).await {
+            Err(e) if named_casts::may_help(&e) => e,
+            planned => return Ok(planned?),
+        };
+        let mut statement = self.statement(session, sql)?;
+        if !in_sql(&mut statement).is_some_and(named_casts::write_out) {
+            return Err(refused.into());
+        }
+        // What else is wrong is told of the text that was written.
+        Ok(session.statement_to_plan(statement).await.map_err(|_| refused)?)
+    }
+
+    /// The statement of the text, with the values of its parameters.
+    fn statement(&self, session: &SessionState, sql: &str) -> Result<Statement> {
+        let mut statement = parse(session, sql)?;
+        if let Some(asked) = in_sql(&mut statement).filter(|_| !self.options.parameters.is_empty()) {
+            parameters::put_in(asked, &self.options.parameters, self.engine.options.max_sql_bytes)?;
+        }
+        Ok(statement)
     }
 
     /// The plan with values in the place of subqueries that give one and depend on nothing around them; inner ones first.
@@ -161,29 +188,6 @@ fn reads_its_recursion(plan: &LogicalPlan) -> Result<bool> {
     Ok(found)
 }
 
-/// The plan of the text as it is written.
-async fn logical(session: &SessionState, sql: &str) -> Result<LogicalPlan> {
-    let mut statement = parse(session, sql)?;
-    let names = in_sql(&mut statement).map(|asked| PlainNames::of(asked)).unwrap_or_default();
-    let plan = planned(session, statement, sql).await?;
-    names.check(&plan)?;
-    Ok(plan)
-}
-
-/// The plan of the statement that the text is.
-async fn planned(session: &SessionState, statement: Statement, sql: &str) -> Result<LogicalPlan> {
-    let refused = match session.statement_to_plan(statement).await {
-        Err(e) if named_casts::may_help(&e) => e,
-        planned => return Ok(planned?),
-    };
-    let mut statement = parse(session, sql)?;
-    if !in_sql(&mut statement).is_some_and(named_casts::write_out) {
-        return Err(refused.into());
-    }
-    // What else is wrong is told of the text that was written.
-    Ok(session.statement_to_plan(statement).await.map_err(|_| refused)?)
-}
-
 /// The one statement of the text.
 pub(crate) fn parse(session: &SessionState, sql: &str) -> Result<Statement> {
     let mut statements = DFParserBuilder::new(sql)
@@ -215,16 +219,4 @@ fn in_sql(statement: &mut Statement) -> Option<&mut ast::Statement> {
         Statement::Explain(explain) => in_sql(&mut explain.statement),
         _ => None,
     }
-}
-
-fn values(parameters: &BTreeMap<String, Parameter>) -> ParamValues {
-    let value = |p: &Parameter| match p {
-        Parameter::Null => ScalarValue::Null,
-        Parameter::Bool(b) => ScalarValue::Boolean(Some(*b)),
-        Parameter::Int(i) => ScalarValue::Int64(Some(*i)),
-        Parameter::UInt(u) => ScalarValue::UInt64(Some(*u)),
-        Parameter::Float(f) => ScalarValue::Float64(Some(*f)),
-        Parameter::Text(t) => ScalarValue::Utf8View(Some(t.clone())),
-    };
-    parameters.iter().map(|(name, p)| (name.clone(), value(p))).collect::<HashMap<String, ScalarValue>>().into()
 }

@@ -90,6 +90,19 @@ async fn parameters_are_values_and_never_sql() {
             json!({"a": 18446744073709551615u64, "b": true, "c": 0.5, "d": null}),
             json!([{"a": 18446744073709551615u64, "b": true, "c": 0.5, "d": null}]),
         ),
+        ("SELECT * FROM (VALUES (1), ($x)) v(a)", json!({"x": 2.5}), json!([{"a": 1.0}, {"a": 2.5}])),
+        ("SELECT $a, -$b, 7 / $c AS c", json!({"a": -1, "b": -1, "c": 2.0}), json!([{"$a": -1, "-$b": 1, "c": 3.5}])),
+        (
+            "SELECT $a || $b AS s, date_part($unit, max(time) + INTERVAL $x) AS d FROM phone",
+            json!({"a": "'", "b": "\\", "unit": "day", "x": "2 days"}),
+            json!([{"s": "'\\", "d": 3}]),
+        ),
+        (
+            "SELECT count(*) OVER (ORDER BY time ROWS $n PRECEDING) AS n FROM phone ORDER BY 1 DESC LIMIT $n",
+            json!({"n": 1}),
+            json!([{"n": 2}]),
+        ),
+        ("SELECT $n AS k, count(*) AS n FROM phone GROUP BY $n ORDER BY ($n)", json!({"n": 7}), json!([{"k": 7, "n": 2}])),
     ] {
         let body = json!({"db": "default", "q": sql, "params": params}).to_string();
         assert_eq!(json(&ok(&router, post(), body).await), expected, "{sql}");
@@ -101,8 +114,10 @@ async fn parameters_are_values_and_never_sql() {
             "{sql}"
         );
     }
-    let body = json!({"db": "default", "q": "SELECT $x", "params": {"y": 1}}).to_string();
-    assert_eq!(send(&router, post(), body).await.0, StatusCode::BAD_REQUEST);
+    for (sql, params) in [("SELECT $x", json!({"y": 1})), ("SELECT $x = $x", json!({"x": "x".repeat(600_000)}))] {
+        let body = json!({"db": "default", "q": sql, "params": params}).to_string();
+        assert_eq!(send(&router, post(), body).await.0, StatusCode::BAD_REQUEST, "{sql}");
+    }
     node.cluster.shutdown().await;
 }
 
