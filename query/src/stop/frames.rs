@@ -120,8 +120,10 @@ impl AggregateUDFImpl for CheckedAggregate {
         self.function.inner().default_value(kind)
     }
 
-    fn set_monotonicity(&self, kind: &DataType) -> SetMonotonicity {
-        self.function.inner().set_monotonicity(kind)
+    /// Of one that only grows DataFusion would take the values to be sorted, whatever partitions, frames and NULL there are, and leave out an
+    /// ORDER BY (datafusion-physical-plan 55.2, `window_equivalence_properties`).
+    fn set_monotonicity(&self, _kind: &DataType) -> SetMonotonicity {
+        SetMonotonicity::NotMonotonic
     }
 }
 
