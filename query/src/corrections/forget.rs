@@ -6,7 +6,8 @@
 //! says nothing of them. It travels to other nodes with the plan, because they conclude anew.
 //!
 //! One stands above a UNION ALL, too, of which a part has equal columns. A sort would go into each part and lose one of them there, and the
-//! plan be refused for lack of its order (`calculate_union`).
+//! plan be refused for lack of its order (`calculate_union`). Likewise below a join, which forgets that a column is the same in all rows
+//! unless it knows the value (`EquivalenceClass::try_with_offset`).
 
 use std::fmt;
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use datafusion::common::config::ConfigOptions;
 use datafusion::common::tree_node::{Transformed, TreeNode, TreeNodeRecursion};
 use datafusion::common::{JoinType, Result, Statistics};
 use datafusion::execution::{SendableRecordBatchStream, TaskContext};
-use datafusion::physical_expr::expressions::Column;
+use datafusion::physical_expr::expressions::{Column, Literal};
 use datafusion::physical_expr::{EquivalenceProperties, PhysicalExpr};
 use datafusion::physical_optimizer::PhysicalOptimizerRule;
 use datafusion::physical_plan::aggregates::AggregateExec;
@@ -39,15 +40,12 @@ impl PhysicalOptimizerRule for Forgetting {
                 return Ok(Transformed::yes(Arc::new(ForgetExec::new(step)) as Arc<dyn ExecutionPlan>));
             }
             let Some(absent) = perhaps_absent(&step) else { return Ok(Transformed::no(step)) };
-            let says = |input: &Arc<dyn ExecutionPlan>| !input.equivalence_properties().eq_group().is_empty();
-            let inputs: Vec<_> = step.children().into_iter().cloned().collect();
-            if !inputs.iter().zip(absent).any(|(input, absent)| absent && says(input)) {
+            let inputs = step.children().into_iter().zip(absent);
+            let inputs: Vec<_> = inputs.map(|(input, absent)| (input.clone(), misleads_a_join(input, absent))).collect();
+            if !inputs.iter().any(|(_, misleads)| *misleads) {
                 return Ok(Transformed::no(step));
             }
-            let forgotten = inputs.into_iter().zip(absent).map(|(input, absent)| match absent && says(&input) {
-                true => Arc::new(ForgetExec::new(input)),
-                false => input,
-            });
+            let forgotten = inputs.into_iter().map(|(input, misleads)| if misleads { Arc::new(ForgetExec::new(input)) } else { input });
             let options = ReplaceChildrenOptions::new(ChildrenPropertiesMode::Recompute);
             step.clone().replace_children(forgotten.collect(), options).map(Transformed::yes)
         })?;
@@ -80,8 +78,17 @@ fn perhaps_absent(step: &Arc<dyn ExecutionPlan>) -> Option<[bool; 2]> {
         JoinType::Left => Some([false, true]),
         JoinType::Right => Some([true, false]),
         JoinType::Full => Some([true, true]),
-        _ => None,
+        _ => Some([false, false]),
     }
+}
+
+/// Whether something is known of a join's input that does not hold above it, or is lost on the way there.
+fn misleads_a_join(input: &Arc<dyn ExecutionPlan>, may_be_absent: bool) -> bool {
+    let known = input.equivalence_properties();
+    known.eq_group().iter().any(|equal| {
+        let is_constant = equal.iter().any(|value| known.is_expr_constant(value).is_some());
+        may_be_absent || (is_constant && !equal.iter().any(|value| value.is::<Literal>()))
+    })
 }
 
 /// Passes rows on, of which nothing is known from here.
