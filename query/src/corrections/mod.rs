@@ -9,6 +9,8 @@
 //! | `opaque` | rows that it would take to be in an order that they are not in |
 //! | `false_keys` | columns that it would take for a key of rows that `unnest` or a join has repeated |
 //! | `short_texts` | the length of a text that something is cast to, which it reads over |
+//! | `lossy_casts` | casts that cut something off, which it leaves out of a comparison |
+//! | `window_limits` | rows that a `LIMIT` would keep from a window |
 //! | `skipped`, `zeros`, `patterns`, `sides` | rows that `OFFSET`, `IN`, `~` and `5 = x` would miss |
 //! | `whole_numbers`, `whole_sums` | `+`, `-`, `*` and `sum` of integers, which never wrap |
 //! | `decimals`, `one_nan`, `extremes`, `moving_sums` | floats: beside decimals, NaN, the greatest of a group, sums over a frame that moves |
@@ -39,6 +41,7 @@ mod distinct_texts;
 mod extremes;
 mod far_times;
 mod lists;
+mod lossy_casts;
 mod moving_sums;
 mod null_keys;
 mod one_nan;
@@ -55,6 +58,7 @@ mod spans;
 mod struct_extremes;
 mod whole_numbers;
 mod whole_sums;
+mod window_limits;
 mod years;
 mod zeros;
 mod zones;
@@ -101,6 +105,7 @@ pub(crate) fn analyzer_rules() -> Vec<Arc<dyn AnalyzerRule + Send + Sync>> {
     rules.push(Arc::new(whole_numbers::WholeNumbers));
     rules.push(Arc::new(one_nan::OneNan));
     rules.push(Arc::new(may_fail::MayFail));
+    rules.push(Arc::new(lossy_casts::LossyCasts));
     rules
 }
 
@@ -118,6 +123,7 @@ pub(crate) fn physical_rules() -> Vec<Arc<dyn PhysicalOptimizerRule + Send + Syn
     let mut rules = plans::physical_rules();
     let place = rules.iter().position(|r| r.name() == "OutputRequirements").expect("DataFusion has this rule");
     rules.insert(place + 1, Arc::new(skipped::SkippedInOrder));
+    rules.insert(0, Arc::new(window_limits::LimitsAboveWindows));
     rules.insert(0, Arc::new(forget::Forgetting));
     rules.push(Arc::new(null_keys::NullKeys));
     rules

@@ -9,11 +9,13 @@
 //! | `decorrelate_predicate_subquery`, `scalar_subquery_to_join`, `decorrelate_lateral_join` | they took two columns of one name for one, and a column for what is made of it (`same_names`) |
 //! | `common_sub_expression_eliminate` | it computed for all rows what stands in a filter twice and may fail there (`may_fail`) |
 //! | `replace_distinct_aggregate`, `eliminate_join`, `eliminate_duplicated_expr`, `optimize_projections` | they left out what a key seemed to settle (`false_keys`) |
+//! | `eliminate_group_by_constant` | of `GROUP BY time, time::date` it made two columns of one name |
 //! | `FilterPushdown` | left out: it knew columns by their names, and took the time of one table for that of another |
-//! | `LimitAggregation` | it looked for NaN, which equals nothing, among the groups that it kept, and gave it the place of any other value; and made room for ten times as many as a limit allows |
+//! | `LimitAggregation` | it looked for NaN, which equals nothing, among the groups that it kept, and gave it the place of any other value; and made room for ten times as many as a limit allows; it kept groups from a window, and knew columns by their names |
 //! | `ProjectionPushdown` | what is asked of some rows was computed for all: `a / b` below the filter `b > 0` |
 //! | `LimitPushdown` | a sort that knows its limit keeps as many rows in memory, and cannot put them on disk |
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use datafusion::common::config::ConfigOptions;
@@ -34,10 +36,11 @@ use datafusion::physical_plan::filter::FilterExec;
 use datafusion::physical_plan::joins::NestedLoopJoinExec;
 use datafusion::physical_plan::joins::utils::JoinFilter;
 use datafusion::physical_plan::limit::LocalLimitExec;
-use datafusion::physical_plan::projection::{ProjectionExec, remove_unnecessary_projections, try_embed_projection};
+use datafusion::physical_plan::projection::{ProjectionExec, ProjectionExpr, remove_unnecessary_projections, try_embed_projection};
 use datafusion::physical_plan::sorts::sort::SortExec;
 use datafusion::physical_plan::{ChildrenPropertiesMode, ExecutionPlan, ReplaceChildrenOptions};
 
+use super::window_limits::windows_of;
 use super::{false_keys, lists, may_fail, same_names};
 
 /// Rows that a sort may keep in memory; for more it sorts all.
@@ -64,6 +67,7 @@ pub(crate) fn optimizer_rules() -> Vec<Rule> {
         ("eliminate_join", false_keys::unknown),
         ("eliminate_duplicated_expr", false_keys::unknown),
         ("optimize_projections", false_keys::unknown),
+        ("eliminate_group_by_constant", fewer_groups),
     ];
     for (name, careful) in all {
         let rule = rules.iter_mut().find(|rule| rule.name() == name).expect("DataFusion has this rule");
@@ -155,12 +159,20 @@ fn extract_equijoin_predicate(rule: &Rule, plan: LogicalPlan, config: &dyn Optim
     }
 }
 
+fn fewer_groups(rule: &Rule, plan: LogicalPlan, config: &dyn OptimizerConfig) -> Result<Transformed<LogicalPlan>> {
+    let is_cast = |group: &Expr| matches!(group, Expr::Cast(_) | Expr::TryCast(_));
+    match &plan {
+        LogicalPlan::Aggregate(aggregate) if aggregate.group_expr.iter().any(is_cast) => Ok(Transformed::no(plan)),
+        _ => rule.rewrite(plan, config),
+    }
+}
+
 /// The rule goes through the whole plan by itself.
 fn common_parts(rule: &Rule, plan: LogicalPlan, config: &dyn OptimizerConfig) -> Result<Transformed<LogicalPlan>> {
     may_fail::failing_last(plan)?.transform_data(|plan| rule.rewrite(plan, config))
 }
 
-/// Aggregates keep as many groups as a sort above asks for only where these are few, and no floats.
+/// Aggregates keep as many groups as a sort above asks for only where these are few, no floats, and come to it as they are.
 #[derive(Debug)]
 struct FewGroups {
     rule: PhysicalRule,
@@ -180,7 +192,10 @@ impl PhysicalOptimizerRule for FewGroups {
             if let Some(sort) = step.downcast_ref::<SortExec>() {
                 return Ok(sort.fetch().is_some_and(|groups| groups > MAX_KEPT_GROUPS));
             }
-            let Some(aggregate) = step.downcast_ref::<AggregateExec>() else { return Ok(false) };
+            if let Some(projection) = step.downcast_ref::<ProjectionExec>() {
+                return Ok(reuses_a_name(projection));
+            }
+            let Some(aggregate) = step.downcast_ref::<AggregateExec>() else { return Ok(!windows_of(step).is_empty()) };
             let schema = aggregate.input_schema();
             let groups = aggregate.group_expr().expr().iter().filter_map(|(group, _)| group.data_type(&schema).ok());
             let extreme = aggregate.get_minmax_desc().map(|(value, _)| value.data_type().clone());
@@ -188,6 +203,21 @@ impl PhysicalOptimizerRule for FewGroups {
         })?;
         if goes_wrong { Ok(plan) } else { self.rule.optimize(plan, config) }
     }
+}
+
+/// Whether a projection gives something the name that another column has below it: `100 - v AS v`.
+fn reuses_a_name(projection: &ProjectionExec) -> bool {
+    let is_new = |made: &&ProjectionExpr| made.expr.downcast_ref::<Column>().is_none_or(|column| column.name() != made.alias);
+    let names: HashSet<&str> = projection.expr().iter().filter(is_new).map(|made| made.alias.as_str()).collect();
+    let mut below = projection.input();
+    // An aggregate's columns are the last that the rule looks at.
+    while !below.schema().fields().iter().any(|field| names.contains(field.name().as_str())) {
+        match below.children()[..] {
+            [input] if !below.is::<AggregateExec>() => below = input,
+            _ => return false,
+        }
+    }
+    true
 }
 
 /// Projections that compute stay above what leaves rows out.
