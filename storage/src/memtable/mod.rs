@@ -42,9 +42,9 @@ pub(crate) struct Memtable {
     tables: Captured,
     /// Finds a series' number; the writer's own.
     series: HashMap<TableId, SeriesIndex>,
-    /// Batch series to table series, where that is known; kept to be reused.
+    /// The series of the batches to those of their tables, where that is known; kept to be reused.
     known: Vec<Option<u32>>,
-    /// Batch series to table series, likewise.
+    /// Those of one batch, all of them; likewise.
     numbers: Vec<u32>,
     rows: usize,
     bytes: usize,
@@ -63,24 +63,30 @@ pub(crate) struct TableRows {
 }
 
 impl Memtable {
-    /// Appends a batch's rows.
-    pub(crate) fn insert(&mut self, batch: &PointBatch) {
-        let tables = Arc::make_mut(&mut self.tables);
-        let table = tables.entry(batch.table).or_insert_with(|| {
-            self.bytes += TABLE_BYTES;
-            Arc::new(TableRows::new())
+    /// Appends the rows of these batches, in order. Those of many small requests are best given together.
+    pub(crate) fn insert(&mut self, batches: &[&PointBatch]) {
+        let sought = batches.iter().flat_map(|batch| {
+            let table = self.series.get(&batch.table).zip(self.tables.get(&batch.table).map(|rows| &rows.keys[..]));
+            (0..batch.series()).map(move |i| (batch.key(i), table))
         });
-        let table = Arc::make_mut(table);
-        let before = table.bytes;
-        let index = self.series.entry(batch.table).or_default();
         self.known.clear();
-        index.find_all(&table.keys, batch, &mut self.known);
-        self.numbers.clear();
-        let numbers = self.known.iter().enumerate().map(|(i, known)| known.unwrap_or_else(|| table.number(index, batch.key(i))));
-        self.numbers.extend(numbers);
-        table.append(batch, &self.numbers);
-        self.rows += batch.rows();
-        self.bytes += table.bytes - before;
+        series::find_all(sought, &mut self.known);
+        let (tables, mut known) = (Arc::make_mut(&mut self.tables), self.known.iter());
+        for batch in batches {
+            let table = tables.entry(batch.table).or_insert_with(|| {
+                self.bytes += TABLE_BYTES;
+                Arc::new(TableRows::new())
+            });
+            let table = Arc::make_mut(table);
+            let before = table.bytes;
+            let index = self.series.entry(batch.table).or_default();
+            self.numbers.clear();
+            let numbers = (0..batch.series()).zip(&mut known).map(|(i, known)| known.unwrap_or_else(|| table.number(index, batch.key(i))));
+            self.numbers.extend(numbers);
+            table.append(batch, &self.numbers);
+            self.rows += batch.rows();
+            self.bytes += table.bytes - before;
+        }
     }
 
     /// Forgets a table's rows.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use hashbrown::HashTable;
-use model::{PointBatch, secret_hash};
+use model::secret_hash;
 
 /// Series per block of keys.
 const BLOCK: usize = 256;
@@ -36,24 +36,6 @@ pub(super) struct SeriesIndex {
 }
 
 impl SeriesIndex {
-    /// Appends to `numbers`, which is empty, the number of each of the batch's series that is known.
-    ///
-    /// Thousands of keys do not fit into a near cache. Each step is taken for many series before the next one, so that a processor
-    /// waits for the memory of all of them at a time and not of one after the other.
-    pub(super) fn find_all(&self, blocks: &[Arc<KeyBlock>], batch: &PointBatch, numbers: &mut Vec<Option<u32>>) {
-        for start in (0..batch.series()).step_by(TOGETHER) {
-            let series = start..batch.series().min(start + TOGETHER);
-            let mut hashes = [0; TOGETHER];
-            for (hash, i) in hashes.iter_mut().zip(series.clone()) {
-                *hash = secret_hash(batch.key(i));
-            }
-            numbers.extend(hashes[..series.len()].iter().map(|hash| self.slots.find(*hash, |(h, _)| h == hash).map(|&(_, number)| number)));
-            for (i, number) in series.zip(&mut numbers[start..]) {
-                *number = number.filter(|&number| key(blocks, number) == batch.key(i));
-            }
-        }
-    }
-
     /// The number of the series with this key and whether it is new; a new key is added to `blocks`.
     pub(super) fn find_or_add(&mut self, blocks: &mut Vec<Arc<KeyBlock>>, bytes: &[u8]) -> (u32, bool) {
         let hash = secret_hash(bytes);
@@ -70,5 +52,28 @@ impl SeriesIndex {
         last.keys.extend_from_slice(bytes);
         last.ends.push(last.keys.len() as u32);
         (number, true)
+    }
+}
+
+/// A series' key, and the table that may know it.
+pub(super) type Sought<'a> = (&'a [u8], Option<(&'a SeriesIndex, &'a [Arc<KeyBlock>])>);
+
+/// Appends to `numbers` that of each series, where it is known.
+///
+/// Thousands of keys do not fit into a near cache. Each step is taken for many series before the next one, so that a processor
+/// waits for the memory of all of them at a time and not of one after the other.
+pub(super) fn find_all<'a>(mut sought: impl Iterator<Item = Sought<'a>>, numbers: &mut Vec<Option<u32>>) {
+    let mut some: Vec<(Sought<'a>, u64)> = Vec::with_capacity(TOGETHER);
+    loop {
+        some.clear();
+        some.extend(sought.by_ref().take(TOGETHER).map(|sought| (sought, secret_hash(sought.0))));
+        let start = numbers.len();
+        numbers.extend(some.iter().map(|&((_, table), hash)| table?.0.slots.find(hash, |(h, _)| *h == hash).map(|&(_, number)| number)));
+        for (&((bytes, table), _), number) in some.iter().zip(&mut numbers[start..]) {
+            *number = number.filter(|&number| table.is_some_and(|(_, blocks)| key(blocks, number) == bytes));
+        }
+        if some.len() < TOGETHER {
+            return;
+        }
     }
 }

@@ -42,7 +42,7 @@ fn what_a_reader_captured_never_changes() {
     let mut rows = 0;
     // Around the sizes at which a held chunk is copied, left, and full.
     for n in [1, COPY_ROWS - 2, 1, 1, 10, CHUNK_ROWS, 3, 2 * CHUNK_ROWS + 1] {
-        memtable.insert(&batch(&format!("d{rows}"), rows as i64..(rows + n) as i64));
+        memtable.insert(&[&batch(&format!("d{rows}"), rows as i64..(rows + n) as i64)]);
         rows += n;
         captures.push((memtable.capture(), rows));
     }
@@ -54,16 +54,25 @@ fn what_a_reader_captured_never_changes() {
 #[test]
 fn bytes_and_rows_are_counted_until_their_table_is_dropped() {
     let mut memtable = Memtable::default();
-    memtable.insert(&batch("d1", 0..100));
+    memtable.insert(&[&batch("d1", 0..100)]);
     let bytes = memtable.bytes();
     // Series number, time and one value.
     assert!((100 * 20..100 * 20 + 2 * TABLE_BYTES).contains(&bytes), "{bytes}");
-    memtable.insert(&batch("d1", 100..200));
+    memtable.insert(&[&batch("d1", 100..200)]);
     assert_eq!((memtable.bytes(), memtable.rows()), (bytes + 100 * 20, 200));
     memtable.drop_table(TableId(1));
     assert_eq!((memtable.bytes(), memtable.rows()), (0, 0));
-    memtable.insert(&batch("d1", 0..1));
+    memtable.insert(&[&batch("d1", 0..1)]);
     assert_eq!(rows_of(&memtable.capture()), 1);
+}
+
+#[test]
+fn batches_that_come_together_share_the_series_that_are_known_and_those_that_are_new() {
+    let mut memtable = Memtable::default();
+    memtable.insert(&[&batch("d3", 0..1), &batch("d70", 0..1)]);
+    let batches: Vec<PointBatch> = (0..200).map(|i| batch(&format!("d{}", i % 100), 0..2)).collect();
+    memtable.insert(&batches.iter().collect::<Vec<_>>());
+    assert_eq!((memtable.tables[&TableId(1)].series, memtable.rows(), rows_of(&memtable.capture())), (100, 402, 200));
 }
 
 /// One row with a value in each of these columns.
@@ -76,9 +85,9 @@ fn row_of(time: i64, columns: std::ops::Range<u16>) -> PointBatch {
 fn a_wide_row_takes_no_room_in_the_rows_before_it_and_after_it() {
     let mut memtable = Memtable::default();
     let rows = CHUNK_ROWS as i64;
-    memtable.insert(&batch("d", 0..rows - 1));
-    memtable.insert(&row_of(rows, 1..1_000));
-    memtable.insert(&batch("d", rows + 1..3 * rows));
+    memtable.insert(&[&batch("d", 0..rows - 1)]);
+    memtable.insert(&[&row_of(rows, 1..1_000)]);
+    memtable.insert(&[&batch("d", rows + 1..3 * rows)]);
     assert!(memtable.bytes() < 1 << 20, "{} bytes", memtable.bytes());
     let last = memtable.capture()[&TableId(1)].chunks.last().unwrap().clone();
     assert_eq!((last.place_of(ColumnId(1)), last.place_of(ColumnId(2))), (Some(0), None));
@@ -88,7 +97,7 @@ fn a_wide_row_takes_no_room_in_the_rows_before_it_and_after_it() {
 fn rows_that_each_have_another_field_take_no_room_for_all_fields() {
     let mut memtable = Memtable::default();
     let field = |time: i64| 1 + (time % 900) as u16;
-    (0..20_000).for_each(|time| memtable.insert(&row_of(time, field(time)..field(time) + 1)));
+    (0..20_000).for_each(|time| memtable.insert(&[&row_of(time, field(time)..field(time) + 1)]));
     assert!(memtable.bytes() < 20_000 * 700, "{} bytes", memtable.bytes());
     let request = request(1_000);
     let batches = memtable.capture()[&TableId(1)].sorted(&request).read(&request).map(Result::unwrap);
@@ -100,7 +109,7 @@ fn rows_that_each_have_another_field_take_no_room_for_all_fields() {
 fn rows_of_a_few_kinds_share_their_chunks() {
     let mut memtable = Memtable::default();
     let first = |time: i64| 1 + 10 * (time % 10) as u16;
-    (0..CHUNK_ROWS as i64).for_each(|time| memtable.insert(&row_of(time, first(time)..first(time) + 10)));
+    (0..CHUNK_ROWS as i64).for_each(|time| memtable.insert(&[&row_of(time, first(time)..first(time) + 10)]));
     assert_eq!(memtable.capture()[&TableId(1)].chunks.len(), 1);
 }
 
@@ -112,7 +121,7 @@ fn tags_that_many_series_lack_take_room_in_one_batch_only() {
     }
     let mut memtable = Memtable::default();
     let device = |number: usize| format!("a device with the long name {number:05}");
-    (0..3_000).for_each(|number| memtable.insert(&batch(&device(number), 0..1)));
+    (0..3_000).for_each(|number| memtable.insert(&[&batch(&device(number), 0..1)]));
     let request = ScanRequest::whole(&Arc::new(wide), CHUNK_ROWS);
     let mut devices = 0;
     for batch in memtable.capture()[&TableId(1)].sorted(&request).read(&request).map(Result::unwrap) {
@@ -129,7 +138,7 @@ fn tags_that_many_series_lack_take_room_in_one_batch_only() {
 fn days_are_counted_and_series_come_in_order_of_key() {
     let mut memtable = Memtable::default();
     for device in ["b", "a\0", "a", "ab", ""] {
-        memtable.insert(&batch(device, -1..2));
+        memtable.insert(&[&batch(device, -1..2)]);
     }
     let captured = memtable.capture();
     assert_eq!(captured[&TableId(1)].days(), [(-1, 5), (0, 10)].into());
@@ -173,7 +182,7 @@ fn a_few_series_are_found_as_many_are() {
         for i in (0..9usize).filter(|&i| (round + i) % 4 > 0) {
             // Now and then late, and now and then twice.
             let start = (round * 7 % 500 + i) as i64;
-            memtable.insert(&batch(&format!("d{i}"), start..start + 1 + (round % 5) as i64));
+            memtable.insert(&[&batch(&format!("d{i}"), start..start + 1 + (round % 5) as i64)]);
         }
     }
     let captured = memtable.capture();
@@ -203,7 +212,7 @@ proptest! {
         for (i, (device, end, rows, field)) in (0i64..).zip(writes) {
             let mut batch = batch(&format!("d{device}"), 100 * end - rows..100 * end);
             batch.columns = vec![FieldColumn { id: ColumnId(field), values: Values::I64(vec![i; rows as usize].into()), valid: None }];
-            memtable.insert(&batch);
+            memtable.insert(&[&batch]);
             held.push(memtable.capture());
         }
         let captured = memtable.capture();

@@ -246,11 +246,16 @@ impl State {
 
     pub(super) fn write(&mut self, index: LogIndex, parts: &[WritePart]) -> Vec<Outcome> {
         self.begin(index);
-        parts.iter().map(|part| self.write_part(index, part)).collect()
-    }
-
-    fn write_part(&mut self, index: LogIndex, part: &WritePart) -> Outcome {
-        self.outcome_without_storing(index, part).unwrap_or_else(|| self.store(part, &part.batches))
+        let mut batches = Vec::with_capacity(parts.iter().map(|part| part.batches.len()).sum());
+        let outcome = |part| {
+            self.outcome_without_storing(index, part).unwrap_or_else(|| {
+                batches.extend(&part.batches);
+                self.stored(part, part.batches.iter().map(PointBatch::rows).sum())
+            })
+        };
+        let outcomes = parts.iter().map(outcome).collect();
+        self.active.insert(&batches);
+        outcomes
     }
 
     /// The outcome of a part of which nothing is to be stored here.
@@ -275,15 +280,10 @@ impl State {
         has_dropped.then_some(Outcome::Dropped)
     }
 
-    /// Stores all batches of a part, and remembers that.
-    fn store<'a>(&mut self, part: &WritePart, batches: impl IntoIterator<Item = &'a PointBatch>) -> Outcome {
-        let mut rows = 0;
-        for batch in batches {
-            self.active.insert(batch);
-            rows += batch.rows() as u32;
-        }
-        self.retries.stored(part, rows);
-        Outcome::Stored { rows }
+    /// Remembers that a part is stored.
+    fn stored(&mut self, part: &WritePart, rows: usize) -> Outcome {
+        self.retries.stored(part, rows as u32);
+        Outcome::Stored { rows: rows as u32 }
     }
 
     pub(super) fn seal(&mut self, term: Term, index: LogIndex) -> Outcome {

@@ -27,6 +27,8 @@ impl State {
             return Outcome::Done;
         }
         let pieces = std::mem::take(&mut self.pieces);
-        self.store(&piece.part, pieces.iter().flat_map(|piece| &piece.batches))
+        let batches: Vec<&PointBatch> = pieces.iter().flat_map(|piece| &piece.batches).collect();
+        self.active.insert(&batches);
+        self.stored(&piece.part, batches.iter().map(|batch| batch.rows()).sum())
     }
 }

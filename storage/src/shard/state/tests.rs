@@ -109,7 +109,7 @@ fn a_table_whose_newest_rows_are_always_read_too_late_is_asked_from_its_files() 
     written.times.push(1);
     let write_and_flush = |state: &mut State| {
         let (start, end) = (state.manifest.flushed.map(|(_, index)| index), state.applied.unwrap().next());
-        state.active.insert(&written);
+        state.active.insert(&[&written]);
         state.seal(Term(1), end);
         let flush = ManifestEdit::Flush { start, end, term: Term(1), files: Vec::new(), replica: ReplicaId(1) };
         assert_eq!(state.edit(end.next(), &flush), Outcome::Done);
