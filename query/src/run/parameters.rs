@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use datafusion::sql::sqlparser::ast::{
-    Expr, GroupByExpr, Ident, OrderByKind, Query, Select, SelectItem, Statement, Value, VisitMut, VisitorMut, visit_expressions,
+    DataType, Expr, GroupByExpr, Ident, OrderByKind, Query, Select, SelectItem, Statement, UnaryOperator, Value, VisitMut, VisitorMut,
+    visit_expressions,
 };
 
 use crate::Result;
@@ -48,8 +49,25 @@ impl VisitorMut for PutIn<'_> {
                 *item = SelectItem::ExprWithAlias { alias: Ident::with_quote('"', expr.to_string()), expr: expr.clone() };
             }
         }
-        if let GroupByExpr::Expressions(keys, _) = &mut select.group_by {
-            keys.iter_mut().for_each(keep_from_counting);
+        if let GroupByExpr::Expressions(keys, _) = &mut select.group_by
+            && !keys.is_empty()
+        {
+            // A key may be the name of a column.
+            let named = select
+                .projection
+                .iter_mut()
+                .filter_map(|item| if let SelectItem::ExprWithAlias { expr, .. } = item { Some(expr) } else { None });
+            keys.iter_mut().chain(named).for_each(keep_from_counting);
+        }
+        ControlFlow::Continue(())
+    }
+
+    fn pre_visit_expr(&mut self, expr: &mut Expr) -> ControlFlow<Error> {
+        // DataFusion takes a literal for seconds there, and a parameter for nanoseconds, the unit of line protocol.
+        if let Expr::Cast { expr: number, data_type: DataType::Timestamp(..), .. } = expr
+            && matches!(name_of(number).and_then(|name| self.values.get(name)), Some(Parameter::Int(_)))
+        {
+            **number = call("arrow_cast", [(**number).clone(), Expr::value(Value::SingleQuotedString("Timestamp(ns)".to_owned()))]);
         }
         ControlFlow::Continue(())
     }
@@ -98,8 +116,6 @@ fn literal(value: &Parameter) -> Expr {
         // With a point or an exponent, so that it stays a float.
         Parameter::Float(number) => format!("{number:?}"),
     };
-    // A minus before it would become part of its digits.
-    let is_negative = number.starts_with('-');
-    let number = Expr::value(Value::Number(number, false));
-    if is_negative { Expr::Nested(Box::new(number)) } else { number }
+    let digits = Expr::value(Value::Number(number.trim_start_matches('-').to_owned(), false));
+    if number.starts_with('-') { Expr::UnaryOp { op: UnaryOperator::Minus, expr: Box::new(digits) } } else { digits }
 }

@@ -90,6 +90,9 @@ async fn parameters_are_values_and_never_sql() {
             json!({"a": 18446744073709551615u64, "b": true, "c": 0.5, "d": null}),
             json!([{"a": 18446744073709551615u64, "b": true, "c": 0.5, "d": null}]),
         ),
+        ("SELECT $n AS k, count(*) AS n FROM phone GROUP BY k", json!({"n": 42}), json!([{"k": 42, "n": 2}])),
+        ("SELECT $t::TIMESTAMP + INTERVAL $n SECOND AS t", json!({"t": 3_000_000_000i64, "n": -1}), json!([{"t": "1970-01-01T00:00:02Z"}])),
+        ("SELECT $n AS n", json!({"n": i64::MIN}), json!([{"n": i64::MIN}])),
         ("SELECT * FROM (VALUES (1), ($x)) v(a)", json!({"x": 2.5}), json!([{"a": 1.0}, {"a": 2.5}])),
         ("SELECT $a, -$b, 7 / $c AS c", json!({"a": -1, "b": -1, "c": 2.0}), json!([{"$a": -1, "-$b": 1, "c": 3.5}])),
         (
