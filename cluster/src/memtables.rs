@@ -54,9 +54,9 @@ impl Share {
         self.of.flush_bytes.min(self.limit() / 2)
     }
 
-    /// Beyond it a follower that cannot get its leader's files takes no more entries. That leader's share may be larger than this one.
+    /// Beyond it a follower that cannot get its leader's files takes no more entries.
     pub(crate) fn limit_without_files(&self) -> u64 {
-        (2 * MEMTABLES).saturating_mul(self.of.flush_bytes)
+        self.limit().saturating_mul(2)
     }
 
     /// What was noted last.

@@ -23,8 +23,10 @@ impl Replica {
         if !full() {
             return Ok(());
         }
-        // Its share may have shrunk, or it has come to lead, since the last entry.
-        self.parts.progress.wake_upkeep();
+        // Its share may have shrunk, or it has come to lead, since the last entry. A flush that has failed keeps its pause.
+        if self.wants_seal() {
+            self.parts.progress.wake_upkeep();
+        }
         let freed = async {
             loop {
                 let freed = self.parts.progress.freed.notified();

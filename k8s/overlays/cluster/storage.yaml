@@ -125,8 +125,9 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
-          # Memory is reserved whole, as what is not there cannot be borrowed; CPU may be. Memtables take a quarter of it, each shard
-          # 64 MiB of newest rows, queries take query_memory_bytes, are ended at twice that, and open files 256 MiB: 12 shards come to 5 GiB.
+          # Memory is reserved whole, as what is not there cannot be borrowed; CPU may be. Memtables take a quarter of it (half where no files
+          # can be had), each shard 64 MiB of newest rows, queries take query_memory_bytes, are ended at twice that,
+          # and open files 256 MiB: 12 shards come to 5 GiB, 7 at worst.
           resources:
             requests:
               cpu: 1
