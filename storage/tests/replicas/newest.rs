@@ -152,3 +152,18 @@ fn columns_that_a_table_has_got_since_make_batches_shorter() {
     assert!(sizes.len() > 1 && sizes.iter().sum::<usize>() == written.len(), "{sizes:?}");
     assert_eq!(view.latest(&all).unwrap().unwrap().iter().map(|batch| batch.num_rows()).sum::<usize>(), written.len());
 }
+
+#[test]
+fn the_newest_rows_of_all_tables_together_keep_within_their_bound() {
+    let shard = open_on(&FaultyDisk::new(1), 1).unwrap();
+    let many: Rows = (0..5 * DEVICES).flat_map(|number| rows(&device(number), 0..1, 1)).collect();
+    TABLES.for_each(|table| drop(apply(&shard, u64::from(table), &write(u64::from(table), table, &many))));
+    let edit = flushed(&[&shard], 20, &write(20, 1, &many));
+    apply(&shard, 22, &Entry::Manifest(edit));
+    shard.recall(&catalog(), &Arc::default());
+    let request = |table| ScanRequest::whole(catalog().table(TableId(table)).unwrap().1, 8_192);
+    let at_hand: Vec<_> = TABLES.filter_map(|table| shard.view().latest(&request(table)).unwrap()).collect();
+    assert!((1..TABLES.count()).contains(&at_hand.len()), "{} tables", at_hand.len());
+    let bytes: usize = at_hand.iter().flatten().map(|batch| batch.get_array_memory_size()).sum();
+    assert!(bytes <= 1 << 20, "{bytes} bytes");
+}
