@@ -121,7 +121,8 @@ impl Shared {
             clock: self.options.clock.clone(),
             max_waiting_bytes: self.options.max_waiting_bytes,
         });
-        let upkeep = Upkeep::start(replica.clone(), metadata, self.runtime.clone(), self.peers().cloned(), &self.options);
+        let upkeep =
+            Upkeep::start(replica.clone(), metadata, self.runtime.clone(), self.peers().cloned(), self.permits.clone(), &self.options);
         progress.upkeep.set(upkeep.flush_asks()).expect("set once");
         Ok(Served { replica, upkeep })
     }

@@ -37,6 +37,7 @@ use crate::peer::client::Runtimes;
 use crate::residents::{self, Residents};
 use crate::room::Room;
 use crate::switchboard::Switchboard;
+use crate::upkeep::Permits;
 use crate::{dead_leaders, members, places, split};
 
 /// Free bytes below which no write is let in.
@@ -47,7 +48,11 @@ const LEADERS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Threads of the groups' runtime: half the cores. What a group hands from task to task then mostly stays on one thread
 /// and wakes nobody.
 fn group_threads() -> usize {
-    std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(2))
+    cores().div_ceil(2)
+}
+
+fn cores() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from)
 }
 
 pub(crate) async fn start(options: ClusterOptions) -> Result<Arc<Cluster>> {
@@ -111,6 +116,7 @@ async fn open(options: ClusterOptions, runtimes: Runtimes) -> Result<Arc<Cluster
         room,
         merge_room: MergeRoom::new(RESERVE_BYTES),
         memtables: Memtables::new(options.memtable_bytes, options.flush_bytes as u64, metrics.memtable_bytes.clone()),
+        permits: Arc::new(Permits::new(cores())),
         health: Arc::new(Health::new()),
         syncer,
         metrics,

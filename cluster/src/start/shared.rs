@@ -23,6 +23,7 @@ use crate::peer::Peers;
 use crate::room::Room;
 use crate::state_file::shard_of;
 use crate::switchboard::Switchboard;
+use crate::upkeep::Permits;
 use crate::{Result, departed};
 
 /// What all groups of the node share.
@@ -36,6 +37,7 @@ pub(crate) struct Shared {
     pub(crate) room: Arc<Room>,
     pub(crate) merge_room: MergeRoom,
     pub(crate) memtables: Arc<Memtables>,
+    pub(crate) permits: Arc<Permits>,
     pub(super) syncer: Syncer,
     pub(crate) metrics: Metrics,
     pub(crate) chance: Mutex<Chance>,

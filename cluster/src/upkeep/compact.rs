@@ -47,12 +47,14 @@ impl Work {
     fn compact(&self, table: Option<TableId>, eagerness: Eagerness, unapplied: &mut Unapplied, goes_on: impl Fn() -> bool) -> Result<()> {
         loop {
             self.replica.refuse_if_stopped()?;
+            let permit = self.permit(Chore::Compact)?;
             self.replica.store().recall(&self.catalog(), &self.stopped);
             if self.is_stopping() {
                 return Err(Error::ShuttingDown);
             }
             let started = Instant::now();
             let edit = self.take_unapplied(unapplied, || self.replica.store().compact(&self.catalog(), table, eagerness));
+            drop(permit);
             let edit = edit.map_err(|error| if self.is_stopping() { Error::ShuttingDown } else { error.into() })?;
             let Some(edit) = edit else { return Ok(()) };
             let (rows, bytes) = written(&edit);

@@ -316,11 +316,13 @@ impl Work {
         loop {
             let started = Instant::now();
             let kept = unapplied.is_some();
-            let mut edit = self.take_unapplied(unapplied, || self.replica.store().flush(&self.catalog()));
+            let mut make =
+                || self.permit(Chore::Flush).map(|_held| self.take_unapplied(unapplied, || self.replica.store().flush(&self.catalog())));
+            let mut edit = make()?;
             if matches!(&edit, Err(storage::Error::StaleSchema { .. })) {
                 // Rows of a table, or a column, that was decided a moment ago, elsewhere.
                 self.wait_for(self.metadata.refresh())?;
-                edit = self.replica.store().flush(&self.catalog());
+                edit = make()?;
             }
             self.replica.note_flush(!matches!(&edit, Err(storage::Error::DiskFull { .. })));
             let Some(edit) = edit? else { break };

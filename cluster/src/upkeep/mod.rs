@@ -3,12 +3,14 @@
 //! Only the leader does it: the others fetch the files that it made (`files.rs`), apply its edits, and let go of their logs.
 //!
 //! Each shard has two threads, one that flushes (`flush.rs`) and one that compacts (`compact.rs`), so that a long compaction never
-//! holds up the flush that frees memory, and neither runs on the groups' runtime. Both only propose; every replica applies. A flush
-//! that finds no room, or whose files the disk refuses, is tried again with growing pauses. A damaged file is repaired (`repair.rs`) and
-//! left alone until then; any other damage stops this shard, and the others go on.
+//! holds up the flush that frees memory, and neither runs on the groups' runtime. The shards of a node take turns (`permits.rs`).
+//! Both threads only propose; every replica applies. A flush that finds no room, or whose files the disk refuses, is tried again with
+//! growing pauses. A damaged file is repaired (`repair.rs`) and left alone until then; any other damage stops this shard, and the
+//! others go on.
 
 mod compact;
 mod flush;
+mod permits;
 mod retry;
 
 use std::cell::Cell;
@@ -26,10 +28,11 @@ use storage::entry::{Entry, Outcome};
 use storage::manifest::ManifestEdit;
 use storage::urgency::Urgency;
 use tokio::runtime::Handle;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{SemaphorePermit, oneshot, watch};
 use tokio::time::Instant;
 
 use self::flush::Flushing;
+pub(crate) use self::permits::Permits;
 use self::retry::{RETRY_FIRST, RETRY_LONGEST, Retry};
 use crate::files;
 use crate::forward::At;
@@ -134,6 +137,7 @@ impl Upkeep {
         metadata: Arc<Metadata>,
         runtime: Handle,
         peers: Option<Arc<Peers>>,
+        permits: Arc<Permits>,
         options: &ClusterOptions,
     ) -> Upkeep {
         let shard = replica.shard();
@@ -147,6 +151,7 @@ impl Upkeep {
             metadata,
             runtime,
             peers,
+            permits,
             seal_log_bytes: (SEAL_AT_LOGS * options.flush_bytes as u64).max(kept_log_bytes),
             has_got_on: Cell::new(false),
         };
@@ -303,6 +308,7 @@ struct Work {
     metadata: Arc<Metadata>,
     runtime: Handle,
     peers: Option<Arc<Peers>>,
+    permits: Arc<Permits>,
     seal_log_bytes: u64,
     /// Whether this thread has had an edit applied since its last failure: the next one is a first one then.
     has_got_on: Cell<bool>,
@@ -369,6 +375,11 @@ impl Work {
                 () = late => Err(Error::ShuttingDown),
             }
         })
+    }
+
+    /// Waits until it is this shard's turn.
+    fn permit(&self, chore: Chore) -> Result<SemaphorePermit<'_>> {
+        self.wait_for(async { Ok(self.permits.take(chore).await) })
     }
 
     fn is_stopping(&self) -> bool {
