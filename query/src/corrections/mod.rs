@@ -13,7 +13,7 @@
 //! | `window_limits` | rows that a `LIMIT` would keep from a window |
 //! | `skipped`, `zeros`, `patterns`, `sides` | rows that `OFFSET`, `IN`, `~` and `5 = x` would miss |
 //! | `whole_numbers`, `whole_sums` | `+`, `-`, `*` and `sum` of integers, which never wrap |
-//! | `decimals`, `one_nan`, `extremes`, `moving_sums` | floats: beside decimals, NaN, the greatest of a group, sums over a frame that moves |
+//! | `decimals`, `one_nan`, `extremes`, `moving_sums`, `moving_moments` | floats: beside decimals, NaN, the greatest of a group, sums and variances over a frame that moves |
 //! | `struct_extremes` | the least and the greatest of structs with a field that is NULL |
 //! | `ordered_once`, `other_rows`, `null_keys` | an order that says a thing twice; `lead` and `lag` with `IGNORE NULLS`; `RANGE` where the order is NULL |
 //! | `computed_keys` | an order by what it cannot reason about, which it refuses |
@@ -28,6 +28,7 @@ pub(crate) mod forget;
 pub(crate) mod ignored;
 pub(crate) mod kept_texts;
 pub(crate) mod may_fail;
+pub(crate) mod moving_moments;
 pub(crate) mod named_casts;
 pub(crate) mod natural;
 pub(crate) mod not_in;

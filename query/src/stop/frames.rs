@@ -18,6 +18,7 @@ use datafusion::logical_expr::{
 };
 
 use super::{Stop, hand_on};
+use crate::corrections::moving_moments::MovingMoments;
 use crate::error::Error;
 
 /// The plan, once it is optimised, with such aggregates in all its windows. These are never sent to another node.
@@ -102,18 +103,19 @@ impl AggregateUDFImpl for CheckedAggregate {
     }
 
     fn create_sliding_accumulator(&self, args: AccumulatorArgs<'_>) -> Result<Box<dyn Accumulator>> {
-        Ok(self.checked(self.function.inner().create_sliding_accumulator(args)?))
+        Ok(self.checked(match MovingMoments::named(self.name()).filter(|_| !args.is_distinct) {
+            Some(moments) => Box::new(moments),
+            None => self.function.inner().create_sliding_accumulator(args)?,
+        }))
     }
 
     fn order_sensitivity(&self) -> AggregateOrderSensitivity {
         self.function.inner().order_sensitivity()
     }
 
+    /// To save a sort DataFusion would compute the window from its other end, and with it turn the list of `array_agg` round.
     fn reverse_expr(&self) -> ReversedUDAF {
-        match self.function.inner().reverse_expr() {
-            ReversedUDAF::Reversed(reversed) => ReversedUDAF::Reversed(CheckedAggregate::of(reversed, &self.stop, self.filters_by_texts)),
-            other => other,
-        }
+        ReversedUDAF::NotSupported
     }
 
     fn default_value(&self, kind: &DataType) -> Result<ScalarValue> {
