@@ -8,6 +8,7 @@
 //! | `zones`, `short_times`, `far_times`, `years`, `spans` | times: with a zone, in short, far away; how long a span is |
 //! | `opaque` | rows that it would take to be in an order that they are not in |
 //! | `false_keys` | columns that it would take for a key of rows that `unnest` or a join has repeated |
+//! | `row_of_nothing` | the row that an aggregate has of no rows, in a subquery of each row |
 //! | `short_texts` | the length of a text that something is cast to, which it reads over |
 //! | `lossy_casts` | casts that cut something off, which it leaves out of a comparison |
 //! | `window_limits` | rows that a `LIMIT` would keep from a window |
@@ -51,6 +52,7 @@ mod ordered_once;
 mod other_rows;
 mod patterns;
 mod plans;
+mod row_of_nothing;
 mod same_names;
 mod short_times;
 mod sides;

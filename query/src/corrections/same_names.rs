@@ -15,7 +15,7 @@
 use std::sync::Arc;
 
 use datafusion::common::tree_node::{Transformed, TreeNode, TreeNodeRecursion};
-use datafusion::common::{Column, DFSchema, Result, plan_err};
+use datafusion::common::{Column, DFSchema, JoinType, Result, plan_err};
 use datafusion::logical_expr::expr::{Cast, Exists, InSubquery};
 use datafusion::logical_expr::utils::{conjunction, split_conjunction, split_conjunction_owned};
 use datafusion::logical_expr::{
@@ -25,6 +25,7 @@ use datafusion::optimizer::OptimizerConfig;
 
 use super::opaque;
 use super::plans::Rule;
+use super::row_of_nothing::{self, Use};
 
 /// What such a column is called, with a number; names that are written have no control character.
 const OWN: &str = "\u{1}own";
@@ -43,6 +44,7 @@ pub(super) fn predicates(rule: &Rule, plan: LogicalPlan, config: &dyn OptimizerC
                 let (Expr::Exists(Exists { subquery, .. }) | Expr::InSubquery(InSubquery { subquery, .. })) = &mut part else {
                     return Ok(Transformed::no(part));
                 };
+                row_of_nothing::check(&subquery.subquery, Use::Predicate)?;
                 // How often a row comes does not matter here, so DISTINCT may have more groups.
                 let is_changed = give_own_names(subquery, |aggregate| !aggregate.aggr_expr.is_empty(), config)?;
                 Ok(Transformed::new_transformed(part, is_changed))
@@ -58,6 +60,7 @@ pub(super) fn predicates(rule: &Rule, plan: LogicalPlan, config: &dyn OptimizerC
 pub(super) fn values(rule: &Rule, plan: LogicalPlan, config: &dyn OptimizerConfig) -> Result<Transformed<LogicalPlan>> {
     let plan = plan.map_subqueries(|mut part| {
         let LogicalPlan::Subquery(subquery) = &mut part else { return Ok(Transformed::no(part)) };
+        row_of_nothing::check(&subquery.subquery, Use::Values)?;
         let has_several_values = splits_groups(&subquery.subquery, groups_by_more);
         let is_changed = give_own_names(subquery, |_| true, config)?;
         if has_several_values {
@@ -73,12 +76,17 @@ pub(super) fn values(rule: &Rule, plan: LogicalPlan, config: &dyn OptimizerConfi
 
 /// For the rule that makes joins of `LATERAL`.
 pub(super) fn lateral(rule: &Rule, mut plan: LogicalPlan, config: &dyn OptimizerConfig) -> Result<Transformed<LogicalPlan>> {
-    if let LogicalPlan::Join(join) = &mut plan
-        && let Some(subquery) = lateral_of(&mut join.right)
-    {
+    let LogicalPlan::Join(join) = &mut plan else { return rule.rewrite(plan, config) };
+    let shown = join.schema.clone();
+    if let Some(subquery) = lateral_of(&mut join.right) {
+        row_of_nothing::check(&subquery.subquery, if join.join_type == JoinType::Left { Use::Values } else { Use::Rows })?;
         give_own_names(subquery, |_| true, config)?;
     }
-    rule.rewrite(plan, config)
+    // What went up for the join goes no further.
+    rule.rewrite(plan, config)?.map_data(|joined| match joined.schema().fields().len() > shown.fields().len() {
+        true => Projection::try_new(shown.columns().into_iter().map(Expr::Column).collect(), Arc::new(joined)).map(LogicalPlan::Projection),
+        false => Ok(joined),
+    })
 }
 
 fn lateral_of(right: &mut Arc<LogicalPlan>) -> Option<&mut Subquery> {
@@ -200,7 +208,7 @@ fn splits_groups(step: &LogicalPlan, matter: fn(&Aggregate) -> bool) -> bool {
 }
 
 /// The terms about the rows around, each with the columns that it is over.
-fn comparisons(step: &LogicalPlan) -> Vec<(&Expr, &DFSchema)> {
+pub(super) fn comparisons(step: &LogicalPlan) -> Vec<(&Expr, &DFSchema)> {
     if matches!(step, LogicalPlan::Subquery(_)) {
         return Vec::new();
     }
