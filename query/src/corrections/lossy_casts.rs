@@ -33,10 +33,13 @@ impl AnalyzerRule for LossyCasts {
 
 fn is_lossy(part: &Expr, schema: &DFSchema) -> bool {
     let (Expr::Cast(Cast { expr, field }) | Expr::TryCast(TryCast { expr, field })) = part else { return false };
-    let Ok(from) = expr.get_type(schema) else { return false };
-    let (Some(had), Some(has)) = (scale(&from), scale(field.data_type())) else { return false };
-    let may_give_null = matches!(part, Expr::TryCast(_)) && !keeps_apart(&from, field.data_type());
-    (has < had || may_give_null) && (expr.any_column_refs() || expr.contains_outer())
+    let (Ok(from), to) = (expr.get_type(schema), field.data_type()) else { return false };
+    let is_lossy = match (scale(&from), scale(to)) {
+        (Some(had), Some(has)) => has < had || (matches!(part, Expr::TryCast(_)) && !keeps_apart(&from, to)),
+        // Here it is the way back that cuts something off: of the time that seconds are compared with.
+        _ => matches!((&from, to), (DataType::Timestamp(..), DataType::Timestamp(..))) && !keeps_apart(to, &from),
+    };
+    is_lossy && (expr.any_column_refs() || expr.contains_outer())
 }
 
 /// Digits after the point, of integers and decimals.

@@ -102,6 +102,7 @@ pub(crate) fn analyzer_rules() -> Vec<Arc<dyn AnalyzerRule + Send + Sync>> {
     rules.push(Arc::new(far_times::FarTimes));
     rules.push(Arc::new(sides::ColumnsLeft));
     rules.push(Arc::new(zeros::WrittenZeros));
+    rules.push(Arc::new(zeros::OneZeroInKeys));
     rules.push(Arc::new(spans::LongSpans));
     rules.push(Arc::new(years::FarYears));
     rules.push(Arc::new(crate::operators::BoundOperators));

@@ -5,17 +5,20 @@
 //!
 //! Where several conditions are about one column it takes 0 and -0.0 for two values (datafusion-optimizer 55.2, `simplify_predicates`), so
 //! that `x = 0 AND x = -0.0` would find nothing: one that is written is compared as 0.
+//!
+//! Sorts and windows tell the two apart, too: `PARTITION BY round(celsius)` would have two partitions at freezing. Their keys get 0 added.
 
+use datafusion::arrow::datatypes::DataType;
 use datafusion::common::config::ConfigOptions;
 use datafusion::common::tree_node::{Transformed, TreeNode};
-use datafusion::common::{Result, ScalarValue};
+use datafusion::common::{DFSchema, Result, ScalarValue};
 use datafusion::logical_expr::expr::InList;
-use datafusion::logical_expr::{Expr, LogicalPlan, lit};
+use datafusion::logical_expr::{Expr, ExprSchemable, LogicalPlan, lit};
 use datafusion::optimizer::optimizer::ApplyOrder;
 use datafusion::optimizer::{AnalyzerRule, OptimizerConfig, OptimizerRule};
 
 use super::compared;
-use crate::expressions::{all_changed, changed};
+use crate::expressions::{all_changed, all_changed_by_type, changed};
 
 /// The rule for what is written.
 #[derive(Debug)]
@@ -41,6 +44,47 @@ impl AnalyzerRule for WrittenZeros {
             Transformed::new_transformed(part, is_changed)
         })
     }
+}
+
+/// The rule for keys; for plans whose types are agreed on.
+#[derive(Debug)]
+pub(crate) struct OneZeroInKeys;
+
+impl AnalyzerRule for OneZeroInKeys {
+    fn name(&self) -> &str {
+        "one_zero_in_keys"
+    }
+
+    fn analyze(&self, plan: LogicalPlan, _config: &ConfigOptions) -> Result<LogicalPlan> {
+        let plan = all_changed_by_type(plan, |mut part, schema| {
+            let Expr::WindowFunction(window) = &mut part else { return Ok(Transformed::no(part)) };
+            let keys = window.params.partition_by.iter_mut().chain(window.params.order_by.iter_mut().map(|key| &mut key.expr));
+            let is_changed = add_zero(keys, schema);
+            Ok(Transformed::new_transformed(part, is_changed))
+        })?;
+        let plan = plan.transform_up_with_subqueries(|mut step| {
+            let LogicalPlan::Sort(sort) = &mut step else { return Ok(Transformed::no(step)) };
+            // Rows that the last key finds equal may come in any order.
+            let is_changed = add_zero(sort.expr.iter_mut().rev().skip(1).map(|key| &mut key.expr), sort.input.schema());
+            Ok(Transformed::new_transformed(step, is_changed))
+        })?;
+        Ok(plan.data)
+    }
+}
+
+/// -0.0 + 0.0 is 0.0. Whether any of the keys is a float.
+fn add_zero<'a>(keys: impl Iterator<Item = &'a mut Expr>, schema: &DFSchema) -> bool {
+    let mut is_changed = false;
+    for key in keys {
+        let zero = match key.get_type(schema) {
+            Ok(DataType::Float64) => lit(0.0_f64),
+            Ok(DataType::Float32) => lit(0.0_f32),
+            _ => continue,
+        };
+        *key = std::mem::take(key) + zero;
+        is_changed = true;
+    }
+    is_changed
 }
 
 /// The rule for lists. It comes after those that make them.
