@@ -43,6 +43,9 @@ fn has_such_a_row(step: &LogicalPlan, used: Use) -> Result<bool> {
             _ => Ok(aggregate.group_expr.is_empty()),
         },
         _ if !gets_one => Ok(false),
+        LogicalPlan::Filter(filter) if filter.predicate.contains_outer() => {
+            plan_err!("a subquery compares the one row of an aggregate with the rows around it: do that around the subquery")
+        }
         LogicalPlan::Filter(_) if used == Use::Rows => {
             plan_err!("an aggregate without GROUP BY in LATERAL can have no HAVING: put the condition into the WHERE around it")
         }
