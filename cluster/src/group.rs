@@ -382,8 +382,10 @@ where
     let vote = Vote::new_committed(raft.metrics().borrow_watched().current_term + 1, NOBODY);
     let membership = Membership::new(vec![founders.keys().copied().collect()], founders).expect("all voters are nodes");
     if let Err(why) = tell_membership(&raft, vote, None, log_id(Term(0), LogIndex(0)), membership).await {
-        tracing::debug!(why, "a group was founded meanwhile");
+        return tracing::debug!(why, "a group was founded meanwhile");
     }
+    // The first founder may lead that very term. Neither would give way, and nobody who follows it grants a pre-vote.
+    let _ended = raft.trigger().elect(false).await;
 }
 
 /// Who leads a term that a member hears of from its own node: no node has this number.
@@ -508,6 +510,33 @@ mod tests {
 
         found_anyway(raft.clone(), log, members([1]), Duration::from_millis(1)).await;
         raft.wait(Some(Duration::from_secs(60))).metrics(|now| now.current_leader == Some(1), "it leads").await.unwrap();
+    }
+
+    /// Whether a member follows the leader of the first term, or makes it step down: otherwise neither ever gives way.
+    async fn gets_on_with_the_first_leader(raft: &Raft<Types, MetadataMachine>) -> bool {
+        let vote = Vote::new_committed(1, 2);
+        let heartbeat = AppendEntriesRequest { vote, prev_log_id: None, leader_commit: None, entries: Vec::new() };
+        match raft.append_entries(heartbeat).await.unwrap() {
+            AppendEntriesResponse::HigherVote(own) => own > vote,
+            answer => answer.is_success(),
+        }
+    }
+
+    /// The first founder was only slow, and is elected by the third.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_member_that_has_founded_the_group_gets_on_with_who_did_so_at_the_same_time() {
+        let (store, machine) = new_member();
+        let log = store.log();
+        let raft = start_alone(store, machine).await;
+        found_anyway(raft.clone(), log, members([1, 2, 3]), Duration::from_millis(1)).await;
+        assert!(gets_on_with_the_first_leader(&raft).await);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_member_killed_while_it_founded_the_group_gets_on_with_who_did_so_at_the_same_time() {
+        let (mut store, machine) = new_member();
+        store.save_vote(&Vote::new_committed(1, NOBODY)).await.unwrap();
+        assert!(gets_on_with_the_first_leader(&start_alone(store, machine).await).await);
     }
 
     #[tokio::test(flavor = "multi_thread")]

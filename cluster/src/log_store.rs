@@ -27,7 +27,7 @@ use storage::wal::{NewRecord, Wal, WalOptions, WalReader, WalRoom};
 use tracing::Span;
 
 use crate::blocking::beside;
-use crate::group::{Content, GroupKind, LogId, RaftEntry, Types, Vote, log_id};
+use crate::group::{Content, GroupKind, LogId, NOBODY, RaftEntry, Types, Vote, log_id};
 use crate::health::{GroupHealth, Health};
 use crate::log_record::{HardState, decode_entry, encode_payload};
 use crate::{Error, Result, trace};
@@ -413,7 +413,11 @@ impl RaftLogReader<Types> for LogStore {
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
-        Ok(self.log.vote())
+        // Killed in a term that it only told itself of (`group::found_anyway`): another may really lead it, and must be followed.
+        let is_made_up = |vote: &Vote| {
+            vote.leader_id.voted_for == NOBODY && self.log.last().is_none_or(|last| last.leader_id.term < vote.leader_id.term)
+        };
+        Ok(self.log.vote().map(|vote| Vote { committed: vote.committed && !is_made_up(&vote), ..vote }))
     }
 }
 
