@@ -36,10 +36,10 @@ const TELL_AGAIN: Duration = Duration::from_secs(60);
 const NEAR_ENTRIES: u64 = 64;
 /// A shard stays with the leader that it has for so long before it is handed to the one that should lead it.
 const SETTLED: Duration = Duration::from_secs(3);
-/// What a node says that is there and wants to lead nothing; others say nothing.
+/// What a node says that is there and wants to lead nothing and to get no replicas; others say nothing.
 pub(crate) const RESTS: &str = "rests";
 /// How long a node may take to answer.
-const ASK_TIMEOUT: Duration = Duration::from_secs(1);
+pub(crate) const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a step of one shard may hold up the others; what was begun goes on.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Members that vote are asked for their replica's number at every Nth look.
@@ -207,6 +207,11 @@ impl Cluster {
                 raft.change_membership(change, false).await.map_err(|e| failed("a change of members", e.to_string()))?;
                 tracing::info!(%group, ?wanted, "the members that vote have changed");
                 return Ok(());
+            }
+            // Half of an earlier change is done. While it is, nobody is told who votes, and a move that gets no further is not taken back.
+            if !ready && membership.get_joint_config().len() > 1 {
+                let rest = ChangeMembers::AddVoterIds(BTreeSet::new());
+                return raft.change_membership(rest, false).await.map(drop).map_err(|e| failed("a change of members", e.to_string()));
             }
         }
         if let Some(stranger) = known.iter().find(|id| !wanted.contains(id) && !voters.contains(id)) {

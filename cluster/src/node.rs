@@ -310,7 +310,7 @@ impl Cluster {
         futures::future::join(join_all(shards), metadata).await;
     }
 
-    /// Whether this node is to lead nothing: it has handed over what it led and is about to stop, or its disk is nearly full.
+    /// Whether this node is to lead nothing and to get no replicas: it has handed over what it led and is about to stop, or its disk is nearly full.
     pub(crate) fn rests(&self) -> bool {
         self.handed_over.lock().is_some_and(|at| at.elapsed() < RESTS_FOR) || !self.shared.room.is_ample()
     }

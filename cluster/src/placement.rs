@@ -92,6 +92,21 @@ pub(crate) fn next(
     next_order(placements, &longest_settled, may_hold)
 }
 
+/// The change that `next` finds among the nodes that may hold replicas and are not `avoided`. Those get one only where it is missing and has
+/// no other place, the first of them before the later ones.
+pub(crate) fn avoiding<C>(
+    may_hold: &[NodeId],
+    avoided: &[NodeId],
+    next: impl Fn(&[NodeId]) -> Option<C>,
+    is_repair: impl Fn(&C) -> bool,
+) -> Option<C> {
+    let without = |avoided: &[NodeId]| next(&may_hold.iter().copied().filter(|node| !avoided.contains(node)).collect::<Vec<_>>());
+    without(avoided).or_else(|| {
+        let last_resort = next(may_hold).filter(&is_repair)?;
+        (1..avoided.len()).find_map(|tried| without(&avoided[tried..]).filter(&is_repair)).or(Some(last_resort))
+    })
+}
+
 /// Whether a change makes up for a replica that is missing or on a node that leaves; others only spread the load.
 pub(crate) fn is_repair(from: &[NodeId], to: &[NodeId], nodes: &BTreeMap<NodeId, NodeInfo>) -> bool {
     to.len() > from.len() || from.iter().any(|node| leaves(nodes, node))
@@ -195,6 +210,25 @@ mod tests {
         let all = placements.keys().copied().collect();
         let (shard, replicas) = next(&placements, &all, &nodes, &ids(&[1, 2, 3]), 3, &moves).expect("one node leads both");
         assert_eq!((shard, replicas[0]), (ShardId(1), NodeId(3)));
+    }
+
+    #[test]
+    fn a_lost_replica_goes_to_the_first_of_the_avoided_nodes_that_can_have_it_and_load_to_none() {
+        let mut nodes: BTreeMap<_, _> = (1..=5).map(|id| node(id, NodeState::Active)).collect();
+        let placement = |replicas: &[u64]| Placement { replicas: ids(replicas), ..Placement::default() };
+        let placements = BTreeMap::from([(ShardId(0), placement(&[1, 2, 4])), (ShardId(1), placement(&[2, 3, 1]))]);
+        let all = placements.keys().copied().collect();
+        let chosen = |nodes: &BTreeMap<_, _>, may_hold: &[u64], avoided: &[u64]| {
+            let next = |may_hold: &[NodeId]| next(&placements, &all, nodes, may_hold, 3, &Moves::default());
+            avoiding(&ids(may_hold), &ids(avoided), next, |(shard, to)| is_repair(&placements[shard].replicas, to, nodes)).map(|(_, to)| to)
+        };
+        assert!(chosen(&nodes, &[1, 2, 3, 4, 5], &[]).is_some_and(|to| to.contains(&NodeId(5))));
+        assert_eq!(chosen(&nodes, &[1, 2, 3, 4, 5], &[5]), None);
+        nodes.get_mut(&NodeId(4)).unwrap().state = NodeState::Gone;
+        // Node 5 is the emptiest: it would be tried for ever.
+        for (avoided, to) in [(&[][..], 5), (&[5], 3), (&[3, 5], 3), (&[1, 3, 5], 3), (&[5, 3], 5)] {
+            assert_eq!(chosen(&nodes, &[1, 2, 3, 5], avoided), Some(ids(&[1, 2, to])), "{avoided:?}");
+        }
     }
 
     #[test]

@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use crate::Result;
 use crate::forward::Has;
 use crate::group::GroupId;
+use crate::members::{ASK_TIMEOUT, RESTS};
 use crate::metadata::State;
 use crate::metadata::command::Command;
 use crate::moves::MoveKind;
@@ -56,12 +57,24 @@ struct Seen {
     reached: BTreeMap<NodeId, Instant>,
     /// The nodes that did not answer when they were asked last.
     silent: BTreeSet<NodeId>,
+    /// Those that said then that their disk is nearly full, or that they are about to stop.
+    resting: BTreeSet<NodeId>,
     /// The shards on their way.
     moving: BTreeMap<ShardId, Moving>,
     /// When a shard could not get on with a replica on a node.
     avoided: BTreeMap<NodeId, Instant>,
     /// Whom they asked.
     turns: Turns,
+}
+
+impl Seen {
+    /// Those of some nodes that should get no replicas, the most promising first: each has its turn, and who rests comes last.
+    fn avoided_of(&self, nodes: &[NodeId]) -> Vec<NodeId> {
+        let failed = |node: &NodeId| self.avoided.get(node).filter(|at| at.elapsed() < AVOIDED_FOR);
+        let mut avoided: Vec<NodeId> = nodes.iter().copied().filter(|node| self.resting.contains(node) || failed(node).is_some()).collect();
+        avoided.sort_by_key(|node| (self.resting.contains(node), failed(node)));
+        avoided
+    }
 }
 
 /// Who was there at one look at the metadata, or when it was asked last.
@@ -87,6 +100,8 @@ struct UnderWay {
 /// How far a shard on its way is.
 struct Moving {
     voters: Vec<NodeId>,
+    /// The nodes that are to have it and do not vote yet.
+    new: Vec<NodeId>,
     /// The most that a new replica of it has had since their nodes were started; how often they were.
     has: Has,
     starts: u64,
@@ -104,13 +119,13 @@ impl Cluster {
         let asked = new.iter().filter(|node| roll.reached.contains(node)).map(|&node| self.leading_at(shard, node));
         let asked = join_all(asked).await;
         let starts = new.iter().filter_map(|node| self.node(*node)).map(|node| node.incarnation).sum();
-        let before = seen.moving.get(&shard).filter(|before| before.voters == voters && before.starts == starts);
+        let before = seen.moving.get(&shard).filter(|before| before.voters == voters && before.new == new && before.starts == starts);
         let had = before.map_or_else(Has::default, |before| before.has);
         let has = asked.into_iter().flatten().filter_map(|leading| leading.has).fold(had, Has::most);
         if let Some(before) = before.filter(|_| has == had) {
             return before.since.elapsed() < self.gone_after().max(MOVE_PATIENCE);
         }
-        seen.moving.insert(shard, Moving { voters: voters.to_vec(), has, starts, since: Instant::now() });
+        seen.moving.insert(shard, Moving { voters: voters.to_vec(), new: new.to_vec(), has, starts, since: Instant::now() });
         true
     }
 
@@ -128,13 +143,25 @@ impl Cluster {
         self.begin_next_move(&state, seen, &roll, under_way).await
     }
 
+    /// Whether a node rests; `None`: it does not answer.
+    async fn rests_at(&self, node: NodeId) -> Option<bool> {
+        match node == self.node_id() {
+            true => Some(self.rests()),
+            false => self.sign_of_life(node, ASK_TIMEOUT).await.map(|sign| sign == RESTS),
+        }
+    }
+
     /// Asks the nodes whether they are there. `None`: other states of nodes were decided, and the next look goes by them.
     async fn call_the_roll(&self, state: &State, seen: &mut Seen) -> Result<Option<Roll>> {
         let asked = seen.turns.nodes(state);
-        let answers = join_all(asked.into_iter().map(|node| async move { (node, self.in_reach(node).await) })).await;
+        let answers = join_all(asked.into_iter().map(|node| async move { (node, self.rests_at(node).await) })).await;
         let at = Instant::now();
-        for &(node, reached) in &answers {
-            if reached {
+        for &(node, rests) in &answers {
+            match rests {
+                Some(true) => seen.resting.insert(node),
+                _ => seen.resting.remove(&node),
+            };
+            if rests.is_some() {
                 seen.silent.remove(&node);
                 seen.reached.insert(node, at);
             } else {
@@ -144,8 +171,8 @@ impl Cluster {
         }
         let mut are_decided = false;
         // All at once: in a large cluster it is long until they have their next turn.
-        for (node, reached) in answers {
-            let info = &state.nodes[&node];
+        for (node, rests) in answers {
+            let (info, reached) = (&state.nodes[&node], rests.is_some());
             let state = if reached && info.state == NodeState::Gone && !info.given_up {
                 tracing::info!(node = info.name, "a node that was taken to be gone is back");
                 NodeState::Active
@@ -235,11 +262,8 @@ impl Cluster {
         let next = |may_hold: &[NodeId]| {
             placement::next(&state.placements, &under_way.may_move, &state.nodes, may_hold, state.replication, &state.moves)
         };
-        let avoided = |node: &NodeId| seen.avoided.get(node).is_some_and(|at| at.elapsed() < AVOIDED_FOR);
-        let others: Vec<NodeId> = roll.may_hold.iter().copied().filter(|node| !avoided(node)).collect();
-        // What is missing is tried again where it could not get on, if there is no other place.
-        let Some(next) = next(&others).or_else(|| next(&roll.may_hold).filter(is_repair)) else { return Ok(()) };
-        // And it does not wait until the load is spread.
+        let Some(next) = placement::avoiding(&roll.may_hold, &seen.avoided_of(&roll.may_hold), next, is_repair) else { return Ok(()) };
+        // What is missing does not wait until the load is spread.
         if (if is_repair(&next) { under_way.repairs } else { under_way.moving }) < MAX_MOVING {
             let (shard, replicas) = next;
             tracing::info!(%shard, ?replicas, "a shard's replicas get other places");

@@ -257,23 +257,26 @@ async fn a_drained_node_that_is_stopped_for_good_is_gone_too() {
     wait("it is taken to be gone", || async { (world.node(0).node(drained)?.state == cluster::NodeState::Gone).then_some(()) }).await;
 }
 
-/// The new node's disk has room for the node and for no shard; it is given some all the same. Then another node dies.
+/// The new node's disk has room for the node and for no shard; an operator gives it two all the same. Then another node dies.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_a_dead_node_had_is_made_anew_though_other_moves_cannot_end() {
     let mut world = World::new(&["storage"; 5], 4);
-    world.gone_after = Duration::from_secs(1);
+    // Each node that is only late and taken to be gone costs another move to the full disk, and its patience.
+    world.gone_after = Duration::from_secs(5);
     world.start(&[0, 1, 2, 3], Some(4)).await;
     let (table, mut rows) = (world.table().await, Rows::new());
     write(world.node(0), &table, 0, 0..40, &mut rows).await;
     world.hosts[4].disk.set_capacity(3 << 20);
     world.start(&[4], None).await;
     let (small, nodes) = (world.node(4).node_id(), [0, 1, 2].map(|i| world.node(i).clone()));
-    wait("moves to the new node", || async {
-        let moves = nodes[0].moves();
-        let moving = moves.iter().filter(|line| line.state == cluster::MoveState::Running && line.to.contains(&small));
-        (moving.count() >= 2).then_some(())
-    })
-    .await;
+    for &shard in &nodes[0].shards()[..2] {
+        wait("a move to the new node", || async {
+            let were = nodes[0].replicas(shard);
+            let to = were.iter().copied().filter(|node| *node != small).take(2).chain([small]).collect();
+            nodes[0].place(shard, were, to).await.ok()
+        })
+        .await;
+    }
     world.kill(3);
     let left = nodes.each_ref().map(|node| node.node_id());
     wait("the others to have what it had", || async {
@@ -285,6 +288,25 @@ async fn what_a_dead_node_had_is_made_anew_though_other_moves_cannot_end() {
     for node in &nodes {
         has_all(node, &table, &rows).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_a_dead_node_had_is_not_tried_on_a_full_disk_while_another_has_room() {
+    let mut world = World::new(&["storage"; 5], 1);
+    world.start(&[0, 1, 2, 3], Some(4)).await;
+    // It has the lowest number of all: of equally empty nodes it would be chosen.
+    world.hosts[4].disk.set_capacity(3 << 20);
+    world.start(&[4], None).await;
+    let (small, shard) = (world.node(4).node_id(), world.node(4).shards()[0]);
+    let node = world.node(4).clone();
+    assert!(node.nodes().iter().all(|other| small <= other.id));
+    wait("it has answered a roll call", || async { node.metadata_voters().await.ok()?.contains(&small).then_some(()) }).await;
+    let dead = (0..4).find(|&i| node.replicas(shard).last() == Some(&world.node(i).node_id())).unwrap();
+    let gone = world.node(dead).node_id();
+    world.kill(dead);
+    wait("it is given up", || async { node.set_node_state(gone, cluster::NodeState::Gone).await.ok() }).await;
+    wait("another place", || async { (!node.replicas(shard).contains(&gone)).then_some(()) }).await;
+    assert!(node.moves().iter().all(|line| !line.to.contains(&small)), "{:?}", node.moves());
 }
 
 #[tokio::test(flavor = "multi_thread")]
