@@ -345,6 +345,8 @@ where
         .initial_connection_window_size(connection_window)
         .max_frame_size(FRAME_BYTES)
         .max_send_buf_size(STREAM_WINDOW_BYTES as usize)
+        // An answer that comes long after its request was given up counts as the peer's fault, and hyper never forgives one.
+        .max_local_error_reset_streams(None)
         .keep_alive_interval(ping_after)
         .keep_alive_timeout(ping_timeout)
         .keep_alive_while_idle(true)

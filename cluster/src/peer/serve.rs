@@ -156,6 +156,8 @@ where
         .max_frame_size(FRAME_BYTES)
         .max_send_buf_size(STREAM_WINDOW_BYTES as usize)
         .max_concurrent_streams(MAX_STREAMS)
+        // While this node pauses, heartbeats come and are given up, ten a second for each shard. hyper takes twenty for an attack.
+        .max_pending_accept_reset_streams(MAX_STREAMS as usize)
         .keep_alive_interval(PING_AFTER)
         .keep_alive_timeout(PING_TIMEOUT)
         .serve_connection(TokioIo::new(stream), service)
@@ -166,7 +168,7 @@ where
 #[cfg(test)]
 mod tests {
     use model::NodeId;
-    use tokio::io::AsyncReadExt;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
     use crate::peer::client::Runtimes;
@@ -193,5 +195,36 @@ mod tests {
         let _ = tokio::time::timeout(HANDSHAKE_TIMEOUT / 2, silent[0].read(&mut [0])).await.expect("the first gives up its place");
         peers.call(node, Lane::Files, "/", "").await.unwrap();
         assert_eq!(peers.reach(node, Lane::Log).await.unwrap(), before, "a peer keeps its own");
+    }
+
+    /// Frames by hand (RFC 9113), so that all of them are there before the first is read.
+    #[tokio::test]
+    async fn requests_that_were_given_up_while_this_node_paused_do_not_end_their_connection() {
+        const HEADERS: u8 = 1;
+        const RST_STREAM: u8 = 3;
+        const SETTINGS: u8 = 4;
+        const GOAWAY: u8 = 7;
+        let frame = |kind: u8, flags: u8, stream: u32, payload: &[u8]| {
+            [&[0, 0, payload.len() as u8, kind, flags][..], &stream.to_be_bytes(), payload].concat()
+        };
+        // All of `GET /` over http, and its end by CANCEL.
+        let (get, cancel) = (|stream| frame(HEADERS, 5, stream, &[0x82, 0x86, 0x84]), |stream| frame(RST_STREAM, 0, stream, &[0, 0, 0, 8]));
+        let mut sent = [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(), frame(SETTINGS, 0, 0, &[])].concat();
+        sent.extend((1..400).step_by(2).flat_map(|stream| [get(stream), cancel(stream)].concat()).chain(get(401)));
+
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut peer = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        peer.write_all(&sent).await.unwrap();
+        let (_open, closed) = watch::channel(false);
+        let answer = |_: Request<Incoming>| async { Response::new(whole("")) };
+        tokio::spawn(serve(listener, None, PeerDoor::new(PeerSecurity::default()), 2, answer, closed));
+        loop {
+            let (head, _flags, stream) = (peer.read_u32().await.unwrap(), peer.read_u8().await.unwrap(), peer.read_u32().await.unwrap());
+            assert_ne!(head as u8, GOAWAY);
+            if (head as u8, stream) == (HEADERS, 401) {
+                return;
+            }
+            peer.read_exact(&mut vec![0; head as usize >> 8]).await.unwrap();
+        }
     }
 }
