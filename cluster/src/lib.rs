@@ -54,6 +54,7 @@ mod memtables;
 mod metadata;
 pub mod metrics;
 mod moves;
+mod moving;
 mod network;
 pub mod node;
 pub mod nodes;

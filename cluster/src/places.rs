@@ -16,6 +16,7 @@ use crate::members::{ASK_TIMEOUT, RESTS};
 use crate::metadata::State;
 use crate::metadata::command::Command;
 use crate::moves::MoveKind;
+use crate::moving::{Moving, Way};
 use crate::node::Cluster;
 use crate::nodes::NodeState;
 use crate::options::GONE_AFTER;
@@ -97,16 +98,13 @@ struct UnderWay {
     repairs: usize,
 }
 
-/// How far a shard on its way is.
-struct Moving {
+/// What the leader of a shard says.
+struct Led {
+    shard: ShardId,
+    leader: NodeId,
     voters: Vec<NodeId>,
-    /// The nodes that are to have it and do not vote yet.
-    new: Vec<NodeId>,
-    /// The most that a new replica of it has had since their nodes were started; how often they were.
+    /// What it has itself.
     has: Has,
-    starts: u64,
-    /// When it got there.
-    since: Instant,
 }
 
 impl Cluster {
@@ -114,19 +112,18 @@ impl Cluster {
         self.shared.options.peers.as_ref().map_or(GONE_AFTER, |with| with.gone_after)
     }
 
-    /// Whether a shard on its way has got further lately: others vote, or its new replicas have more of it than ever before.
-    async fn gets_on(&self, seen: &mut Seen, roll: &Roll, shard: ShardId, voters: &[NodeId], new: &[NodeId]) -> bool {
-        let asked = new.iter().filter(|node| roll.reached.contains(node)).map(|&node| self.leading_at(shard, node));
-        let asked = join_all(asked).await;
+    /// Those of a shard's `new` replicas that keep it from getting further, if it has not for too long.
+    async fn who_holds_up(&self, seen: &mut Seen, roll: &Roll, led: &Led, new: &[NodeId]) -> Option<Vec<NodeId>> {
+        let asked = new.iter().filter(|node| roll.reached.contains(node));
+        let asked = join_all(asked.map(|&node| async move { Some((node, self.leading_at(led.shard, node).await?.has?)) })).await;
         let starts = new.iter().filter_map(|node| self.node(*node)).map(|node| node.incarnation).sum();
-        let before = seen.moving.get(&shard).filter(|before| before.voters == voters && before.new == new && before.starts == starts);
-        let had = before.map_or_else(Has::default, |before| before.has);
-        let has = asked.into_iter().flatten().filter_map(|leading| leading.has).fold(had, Has::most);
-        if let Some(before) = before.filter(|_| has == had) {
-            return before.since.elapsed() < self.gone_after().max(MOVE_PATIENCE);
+        let (way, now) = (Way { voters: led.voters.clone(), new: new.to_vec(), starts }, Instant::now());
+        let before = seen.moving.remove(&led.shard).filter(|before| before.is_on(&way));
+        let moving = seen.moving.entry(led.shard).or_insert(before.unwrap_or_else(|| Moving::new(way, now)));
+        for (node, has) in asked.into_iter().flatten() {
+            moving.note(node, has, led.has, now);
         }
-        seen.moving.insert(shard, Moving { voters: voters.to_vec(), new: new.to_vec(), has, starts, since: Instant::now() });
-        true
+        moving.held_up_by(self.gone_after().max(MOVE_PATIENCE), now)
     }
 
     /// What the leader of the metadata group decides about nodes and places.
@@ -194,8 +191,8 @@ impl Cluster {
         Ok(Some(Roll { at, reached, may_hold }))
     }
 
-    /// Of these shards each that is led, by whom, and who votes in it as its leader says. Those of silent nodes hold up no other.
-    async fn ask_leaders(&self, shards: &[ShardId], roll: &Roll) -> Vec<(ShardId, NodeId, Vec<NodeId>)> {
+    /// What the leaders of these shards say. Those of silent nodes hold up no other.
+    async fn ask_leaders(&self, shards: &[ShardId], roll: &Roll) -> Vec<Led> {
         let mut led = Vec::with_capacity(shards.len());
         for some in shards.chunks(ASKED_AT_ONCE) {
             led.extend(join_all(some.iter().map(|shard| self.ask_leader(*shard, roll))).await.into_iter().flatten());
@@ -203,7 +200,7 @@ impl Cluster {
         led
     }
 
-    async fn ask_leader(&self, shard: ShardId, roll: &Roll) -> Option<(ShardId, NodeId, Vec<NodeId>)> {
+    async fn ask_leader(&self, shard: ShardId, roll: &Roll) -> Option<Led> {
         let leader = self.find_leader(shard).await?;
         let leading = if roll.reached.contains(&leader) { self.leading_at(shard, leader).await } else { None };
         let Some(leading) = leading.filter(|leading| leading.leader == Some(leader)) else {
@@ -211,14 +208,15 @@ impl Cluster {
             self.led_by(shard, None);
             return None;
         };
-        Some((shard, leader, leading.voters))
+        Some(Led { shard, leader, voters: leading.voters, has: leading.has.unwrap_or_default() })
     }
 
     /// Looks how far the shards on their way are. `None`: one that got no further was put back where it was.
     async fn look_at_moves(&self, state: &State, seen: &mut Seen, roll: &Roll) -> Result<Option<UnderWay>> {
         let mut under_way = UnderWay::default();
         let asked = seen.turns.shards(state, seen.moving.keys().copied());
-        for (shard, leader, voters) in self.ask_leaders(&asked, roll).await {
+        for led in self.ask_leaders(&asked, roll).await {
+            let (shard, voters) = (led.shard, &led.voters);
             let placement = &state.placements[&shard];
             // One whose majority is out of reach cannot move, and holds up no other.
             if !voters.is_empty() && voters.iter().filter(|node| roll.reached.contains(node)).count() <= voters.len() / 2 {
@@ -239,16 +237,18 @@ impl Cluster {
                 continue;
             }
             let new: Vec<NodeId> = placement.replicas.iter().copied().filter(|node| !voters.contains(node)).collect();
-            if self.gets_on(seen, roll, shard, &voters, &new).await {
+            let Some(stuck) = self.who_holds_up(seen, roll, &led, &new).await else {
                 under_way.moving += 1;
-                under_way.repairs += usize::from(placement::is_repair(&voters, &placement.replicas, &state.nodes));
-            } else if !voters.is_empty() && !new.is_empty() && self.ask_leader(shard, roll).await.is_some_and(|(_, _, now)| now == voters) {
-                // It was asked again: the last step may have been done since.
-                tracing::warn!(%shard, ?new, "a shard's new replicas get no further: it stays where it is, and they get no others for a while");
+                under_way.repairs += usize::from(placement::is_repair(voters, &placement.replicas, &state.nodes));
+                continue;
+            };
+            // It is asked again: the last step may have been done since.
+            if !voters.is_empty() && !stuck.is_empty() && self.ask_leader(shard, roll).await.is_some_and(|now| now.voters == *voters) {
+                tracing::warn!(%shard, ?stuck, "a shard's new replicas get no further: it stays where it is, and they get no others for a while");
                 seen.moving.remove(&shard);
-                seen.avoided.extend(new.into_iter().map(|node| (node, roll.at)));
-                let mut replicas = voters;
-                replicas.sort_by_key(|node| *node != leader);
+                seen.avoided.extend(stuck.into_iter().map(|node| (node, roll.at)));
+                let mut replicas = voters.clone();
+                replicas.sort_by_key(|node| *node != led.leader);
                 self.place(shard, placement.replicas.clone(), replicas).await?;
                 return Ok(None);
             }
