@@ -132,7 +132,9 @@ impl Cluster {
         let Some(roll) = self.call_the_roll(&state, seen).await? else { return Ok(()) };
         if let Some(own) = self.metadata.own() {
             let voters: BTreeSet<NodeId> = own.raft.voter_ids().map(NodeId).collect();
-            let should = placement::metadata_voters(&state.nodes, &voters, &roll.may_hold);
+            let mut may_hold = roll.may_hold.clone();
+            may_hold.sort_by_key(|node| seen.resting.contains(node));
+            let should = placement::metadata_voters(&state.nodes, &voters, &may_hold);
             let lead = if self.shared.room.check().is_err() { should.as_slice() } else { &[] };
             self.step(&own.raft, GroupId::Metadata, &should, lead, &state).await?;
         }
