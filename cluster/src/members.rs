@@ -184,6 +184,12 @@ impl Cluster {
         let voters: BTreeSet<u64> = membership.voter_ids().collect();
         let known: BTreeSet<u64> = membership.nodes().map(|(id, _)| *id).collect();
         let should_ids: BTreeSet<u64> = should.iter().map(|node| node.0).collect();
+        let is_joint = membership.get_joint_config().len() > 1;
+        // Half of an earlier change is done. While it is, nobody is told who votes, and a move that gets no further is not taken back.
+        if is_joint && !should_ids.is_subset(&voters) {
+            let rest = ChangeMembers::AddVoterIds(BTreeSet::from([me.0]));
+            return raft.change_membership(rest, false).await.map(drop).map_err(|e| failed("a change of members", e.to_string()));
+        }
         if let Some(&new) = should.iter().find(|node| !known.contains(&node.0)) {
             let Some(info) = state.nodes.get(&new) else { return Ok(()) };
             // It must have opened its replica: the membership carries the replica's own number.
@@ -195,26 +201,22 @@ impl Cluster {
         }
         // The one who leads votes to the end: it first hands over.
         let wanted: BTreeSet<u64> = should_ids.iter().copied().chain((!should_ids.contains(&me.0)).then_some(me.0)).collect();
-        if voters != wanted || membership.get_joint_config().len() > 1 {
+        if voters != wanted || is_joint {
             let whole = self.whole(group, &should_ids).await;
             let ready = should_ids.iter().all(|id| voters.contains(id) || (near(&metrics, *id) && whole.contains(id)));
             // Files that only those have who leave would be gone with them.
             let may_leave = voters.is_subset(&wanted) || whole.len() > should_ids.len() / 2;
             // Of two, one that was emptied counts only while no larger set does: it is taken in anew first, or nothing could be decided.
-            let joins_two = group != GroupId::Metadata && membership.get_joint_config().len() == 1 && voters.len() == 2 && wanted.len() > 2;
+            let joins_two = group != GroupId::Metadata && !is_joint && voters.len() == 2 && wanted.len() > 2;
             if ready && may_leave && (!joins_two || self.have_their_replicas(group, &membership).await) {
                 let change = ChangeMembers::ReplaceAllVoters(wanted.clone());
                 raft.change_membership(change, false).await.map_err(|e| failed("a change of members", e.to_string()))?;
                 tracing::info!(%group, ?wanted, "the members that vote have changed");
                 return Ok(());
             }
-            // Half of an earlier change is done. While it is, nobody is told who votes, and a move that gets no further is not taken back.
-            if !ready && membership.get_joint_config().len() > 1 {
-                let rest = ChangeMembers::AddVoterIds(BTreeSet::new());
-                return raft.change_membership(rest, false).await.map(drop).map_err(|e| failed("a change of members", e.to_string()));
-            }
         }
-        if let Some(stranger) = known.iter().find(|id| !wanted.contains(id) && !voters.contains(id)) {
+        // Any change ends a joint one, perhaps without the one who leads.
+        if let Some(stranger) = known.iter().find(|id| !is_joint && !wanted.contains(id) && !voters.contains(id)) {
             raft.change_membership(ChangeMembers::RemoveNodes(BTreeSet::from([*stranger])), false)
                 .await
                 .map_err(|e| failed("the end of a member", e.to_string()))?;
