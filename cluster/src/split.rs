@@ -251,13 +251,16 @@ impl Cluster {
             if !are_in_place(replica) {
                 return Ok(());
             }
-            // What is flushed now need not be while everybody waits.
-            self.residents.served(shard)?.running()?.upkeep.clone().flush(None).await?;
+            let Ok(only_one) = replica.splitting().clone().try_lock_owned() else { return Ok(()) };
+            let upkeep = self.residents.served(shard)?.running()?.upkeep.clone();
             let Splitting { child, start, at, last, version } = *going;
             let split = Split { child, start, at, last, version };
             let proposed = replica.clone();
-            // A task of its own: this step may be given up, and what was proposed still takes place.
+            // A task of its own: this step may be given up, and the next would flush the rows that have come since, and never get further.
             let outcome = self.spawn(async move {
+                let _only_one = only_one;
+                // What is flushed now need not be while everybody waits.
+                upkeep.flush(None).await?;
                 match proposed.changing().try_lock() {
                     Ok(_alone) if are_in_place(&proposed) => proposed.propose(Entry::Split(split)).await.map(Some),
                     _ => Ok(None),

@@ -62,6 +62,8 @@ pub(crate) struct Replica {
     pieces: RwLock<()>,
     /// Held by whoever leads while its group's members change, or its range does: never both.
     changing: tokio::sync::Mutex<()>,
+    /// Held by whoever leads from the flush before a split until that is proposed.
+    splitting: Arc<tokio::sync::Mutex<()>>,
     /// Tells the writer that forms the next group that there is a place for it.
     place: Notify,
     settled: Notify,
@@ -78,6 +80,7 @@ impl Replica {
             queue: Mutex::default(),
             pieces: RwLock::default(),
             changing: tokio::sync::Mutex::default(),
+            splitting: Arc::default(),
             place: Notify::new(),
             settled: Notify::new(),
             lacks_files: AtomicBool::new(false),
@@ -147,6 +150,11 @@ impl Replica {
     /// Held while the members of the group that it leads change, or its range does.
     pub(crate) fn changing(&self) -> &tokio::sync::Mutex<()> {
         &self.changing
+    }
+
+    /// Held while a split of the shard that it leads is begun.
+    pub(crate) fn splitting(&self) -> &Arc<tokio::sync::Mutex<()>> {
+        &self.splitting
     }
 
     /// How much of the shard this member has.

@@ -94,6 +94,8 @@ struct World {
     files_refused: Arc<AtomicUsize>,
     /// Nodes that ask for files and are sent nothing of them for now.
     files_held: watch::Sender<HashSet<String>>,
+    /// How long a file takes until its first byte.
+    files_take: Duration,
     /// Who is heard later only: its number, and the host that it asks.
     late: watch::Sender<HashSet<(String, usize)>>,
     /// Whether nobody says in time who leads a shard and what it has of it.
@@ -134,6 +136,7 @@ impl World {
             cuts: Cuts::default(),
             files_refused: Arc::default(),
             files_held: watch::Sender::default(),
+            files_take: Duration::ZERO,
             late: watch::Sender::default(),
             leaders_late: Arc::default(),
             opening_held: Arc::default(),
@@ -192,6 +195,7 @@ impl World {
         let (closing, closed) = watch::channel(false);
         let (cuts, files_refused, files_held) = (self.cuts.clone(), self.files_refused.clone(), self.files_held.clone());
         let (leaders_late, late, knows_secret) = (self.leaders_late.clone(), self.late.clone(), door.clone());
+        let files_take = self.files_take;
         let answer = move |request: http::Request<hyper::body::Incoming>| {
             let (door, cuts, files_refused, mut held) = (door.clone(), cuts.clone(), files_refused.clone(), files_held.subscribe());
             let is_late = leaders_late.load(Relaxed) && request.uri().path().ends_with("/leader");
@@ -211,6 +215,7 @@ impl World {
                 }
                 let later = |body| async move {
                     held.wait_for(|held| !held.contains(&asker)).await.unwrap();
+                    tokio::time::sleep(files_take).await;
                     BodyStream::new(body)
                 };
                 door.answer(request).await.map(|body| StreamBody::new(stream::once(later(body)).flatten()).boxed_unsync())

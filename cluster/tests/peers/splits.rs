@@ -72,6 +72,24 @@ async fn a_shard_is_split_twice_while_writes_go_on_and_power_fails_afterwards() 
     assert_eq!(world.rows(&table).await, rows);
 }
 
+/// Longer than a step of a split is waited for, and there are new rows each time.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_shard_is_split_though_each_of_its_flushes_takes_long() {
+    let mut world = World::new(&["storage", "storage", "storage"], 1);
+    world.files_take = Duration::from_secs(6);
+    world.start(&[0, 1, 2], Some(3)).await;
+    let (table, mut rows) = (world.table().await, Rows::new());
+    write(world.node(0), &table, 0, 0..4, &mut rows).await;
+    let child = world.node(0).split(ShardId(0), None).await.unwrap();
+    let (mut round, begun) = (0, tokio::time::Instant::now());
+    while world.node(0).shard_map().range_of_shard(child).is_none() {
+        assert!(begun.elapsed() < PATIENCE, "it never takes place");
+        round += 1;
+        write(world.node(0), &table, round, 0..4, &mut rows).await;
+    }
+    assert_eq!(world.rows(&table).await, rows);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_compaction_that_meets_a_split_waits_for_it_and_leaves_each_row_once() {
     let (world, table, mut rows) = one_shard_on_three().await;
