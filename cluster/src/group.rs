@@ -24,7 +24,7 @@ use storage::entry::{Entry, Outcome};
 
 use crate::log_store::{Log, LogStore};
 use crate::metadata::command::{Command, Decided};
-use crate::network::GroupNetwork;
+use crate::network::{GroupNetwork, Own};
 use crate::{Error, Result};
 
 /// The types of this node's groups, for openraft.
@@ -289,7 +289,7 @@ where
         max_payload_entries: 64,
         max_append_entries: Some(64),
         snapshot_policy: SnapshotPolicy::Never,
-        // Only `purge_log` lets go of the log, up to what is saved: a snapshot is of the state in memory, which a crash takes.
+        // Only `purge` lets go of the log, up to what is saved: a snapshot is of the state in memory, which a crash takes.
         max_in_snapshot_log_to_keep: u64::MAX,
         enable_pre_vote: Some(true),
         // Not before the log names this replica as a member: see `elect_once_named`.
@@ -312,7 +312,10 @@ where
         log.purge(applied).await.map_err(|e| stopped(e.to_string()))?;
     }
     let raft = Raft::new(node, config, network, log, machine).await.map_err(|e| stopped(e.to_string()))?;
-    assert!(own.set(raft.metrics()).is_ok(), "a network belongs to one member");
+    assert!(
+        own.set(Own { metrics: raft.metrics(), purging: log_of_group.purging().subscribe() }).is_ok(),
+        "a network belongs to one member"
+    );
     let initialized = raft.is_initialized().await.map_err(|e| stopped(e.to_string()))?;
     // What openraft shows of itself is a moment late: whether this node founds the group alone is known here.
     log_of_group.note_membership(&membership(&raft));
@@ -408,6 +411,14 @@ pub(crate) async fn tell_membership<SM: RaftStateMachine<Types>>(
     }
 }
 
+/// Lets go of the log up to an entry. openraft would wait with that for a member that it is sending to, for ever where that one's disk
+/// hangs: its stream is ended, and it gets a snapshot.
+pub(crate) async fn purge<SM: RaftStateMachine<Types>>(raft: &Raft<Types, SM>, log: &Log, upto: u64) -> std::result::Result<(), String> {
+    raft.trigger().purge_log(upto).await.map_err(|e| e.to_string())?;
+    log.purging().send_replace(upto);
+    Ok(())
+}
+
 /// If this member leads: has the group led by the member with the most of the log, one of `may_lead` if there is any; returns
 /// once that is so, or it takes too long.
 pub(crate) async fn hand_over<SM: RaftStateMachine<Types>>(raft: &Raft<Types, SM>, may_lead: &BTreeSet<u64>) {
@@ -470,7 +481,6 @@ mod tests {
     use crate::health::Health;
     use crate::log_store::ToldOfFailures;
     use crate::metadata::{MetadataMachine, State};
-    use crate::network::OwnMetrics;
 
     const REPLICA: ReplicaId = ReplicaId(7);
 
@@ -491,7 +501,7 @@ mod tests {
     }
 
     async fn start_alone(store: LogStore, machine: MetadataMachine) -> Raft<Types, MetadataMachine> {
-        let network = GroupNetwork { group: GroupId::Metadata, peers: None, own: OwnMetrics::default() };
+        let network = GroupNetwork { group: GroupId::Metadata, peers: None, own: Arc::default() };
         start(METADATA, 1, Founding::Wait, store, machine, network).await.unwrap()
     }
 

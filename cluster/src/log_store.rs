@@ -24,6 +24,7 @@ use openraft::{EntryPayload, OptionalSend};
 use parking_lot::Mutex;
 use storage::entry::Entry;
 use storage::wal::{NewRecord, Wal, WalOptions, WalReader, WalRoom};
+use tokio::sync::watch;
 use tracing::Span;
 
 use crate::blocking::beside;
@@ -54,6 +55,8 @@ pub(crate) struct Log {
     recent: Mutex<Recent>,
     hard: Mutex<HardState>,
     sole_voter: AtomicBool,
+    /// Up to which entry it was last asked to be let go of.
+    purging: watch::Sender<u64>,
     node: u64,
     replica: ReplicaId,
     failures: Arc<Failures>,
@@ -199,6 +202,7 @@ impl LogStore {
             recent,
             hard: Mutex::new(hard),
             sole_voter: AtomicBool::new(false),
+            purging: watch::Sender::new(0),
             node: me.0,
             replica: me.1,
             failures: Arc::new(Failures { name: name.to_owned(), told }),
@@ -216,6 +220,11 @@ impl Log {
     /// Bytes of its records.
     pub(crate) fn bytes(&self) -> u64 {
         self.reader.bytes()
+    }
+
+    /// Tells up to which entry it is asked to be let go of, each time that it is: see [`crate::group::purge`].
+    pub(crate) fn purging(&self) -> &watch::Sender<u64> {
+        &self.purging
     }
 
     /// What messages call it.

@@ -12,6 +12,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
 use futures::{FutureExt, Stream, StreamExt};
 use http::Request;
@@ -28,6 +29,7 @@ use openraft::raft::{
     VoteRequest, VoteResponse,
 };
 use openraft::{Instant, OptionalSend, RaftMetrics};
+use tokio::sync::watch;
 
 use crate::group::{GroupId, LEASE, Member, Membership, Snapshot, Types, Vote, voter_sets};
 use crate::peer::wire;
@@ -44,11 +46,16 @@ type Rpc<T> = std::result::Result<T, RPCError<Types>>;
 pub(crate) struct GroupNetwork {
     pub(crate) group: GroupId,
     pub(crate) peers: Option<Arc<Peers>>,
-    pub(crate) own: OwnMetrics,
+    pub(crate) own: Arc<OnceLock<Own>>,
 }
 
-/// What openraft shows of this node's member of the group, once that has started.
-pub(crate) type OwnMetrics = Arc<OnceLock<WatchReceiverOf<Types, RaftMetrics<Types>>>>;
+/// This node's member of the group; known once that has started.
+pub(crate) struct Own {
+    /// What openraft shows of it.
+    pub(crate) metrics: WatchReceiverOf<Types, RaftMetrics<Types>>,
+    /// As of [`Log::purging`](crate::log_store::Log::purging).
+    pub(crate) purging: watch::Receiver<u64>,
+}
 
 /// The way to one member.
 pub(crate) struct MemberNetwork {
@@ -59,7 +66,7 @@ pub(crate) struct MemberNetwork {
     peers: Option<Arc<Peers>>,
     /// Whether it is for signs of life only.
     heartbeats: bool,
-    own: OwnMetrics,
+    own: Arc<OnceLock<Own>>,
 }
 
 fn unreachable(why: impl ToString) -> RPCError<Types> {
@@ -115,14 +122,32 @@ impl MemberNetwork {
 
     /// Whether no other can lead: a majority has known this member as its leader within the lease.
     fn surely_leads(&self) -> bool {
-        let acknowledged = self.own.get().and_then(|own| own.borrow_watched().last_quorum_acked);
+        let acknowledged = self.own.get().and_then(|own| own.metrics.borrow_watched().last_quorum_acked);
         acknowledged.is_some_and(|at| at.into_inner().elapsed() < LEASE)
     }
 
     /// Where the replica that is meant is asked this.
     fn path(&self, what: &str) -> String {
-        let membership = self.own.get().map(|own| own.borrow_watched().membership_config.membership().clone());
+        let membership = self.own.get().map(|own| own.metrics.borrow_watched().membership_config.membership().clone());
         path(self.group, what, membership.and_then(|membership| meant(self.group, &membership, self.target, self.replica)))
+    }
+
+    /// Ends when the log is next to be let go of beyond what the member has.
+    fn left_behind(&self) -> BoxFuture<'static, RPCError<Types>> {
+        let Some(own) = self.own.get() else { return std::future::pending().boxed() };
+        let (metrics, mut purging, target) = (own.metrics.clone(), own.purging.clone(), self.target.0);
+        purging.mark_unchanged();
+        let has = move || metrics.borrow_watched().replication.as_ref().and_then(|all| *all.get(&target)?).map_or(0, |id| id.index);
+        async move {
+            while purging.changed().await.is_ok() {
+                let upto = *purging.borrow_and_update();
+                if has() < upto {
+                    return unreachable("it is so far behind that the log is not kept for it");
+                }
+            }
+            std::future::pending().await
+        }
+        .boxed()
     }
 
     async fn call(&self, what: &str, body: Bytes, option: &RPCOption) -> Rpc<Bytes> {
@@ -150,11 +175,7 @@ impl RaftNetworkV2<Types> for MemberNetwork {
         Ok(answer.ok_or_else(|| unreachable("an answer that is cut off"))?.into())
     }
 
-    fn stream_append<'s, S>(
-        &'s mut self,
-        input: S,
-        option: RPCOption,
-    ) -> futures::future::BoxFuture<'s, Rpc<BoxStream<'s, Rpc<StreamAppendResult<Types>>>>>
+    fn stream_append<'s, S>(&'s mut self, input: S, option: RPCOption) -> BoxFuture<'s, Rpc<BoxStream<'s, Rpc<StreamAppendResult<Types>>>>>
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
@@ -167,12 +188,16 @@ impl RaftNetworkV2<Types> for MemberNetwork {
             let body = StreamBody::new(chunks).boxed_unsync();
             let request = Request::post(self.path("stream")).body(body).map_err(unreachable)?;
             let begun = async {
-                let response = self.peers()?.send(self.target, Lane::Log, request).await.map_err(unreachable)?;
+                let mut left_behind = self.left_behind();
+                let response = tokio::select! {
+                    response = self.peers()?.send(self.target, Lane::Log, request) => response.map_err(unreachable)?,
+                    error = &mut left_behind => return Err(error),
+                };
                 if !response.status().is_success() {
                     let answered = crate::peer::client::read_whole(&self.target.to_string(), response).await;
                     return Err(answered.err().map_or_else(|| unreachable("an answer that is none"), unreachable));
                 }
-                Ok(answers(response.into_body()).boxed())
+                Ok(answers(response.into_body(), left_behind).boxed())
             };
             match begun.await {
                 // openraft tries again at once: a thousand times a second, for each group, while a node is down or opens its shards.
@@ -229,14 +254,19 @@ impl RaftNetworkV2<Types> for MemberNetwork {
     }
 }
 
-/// A follower's answers as they come.
-fn answers(body: Incoming) -> impl Stream<Item = Rpc<StreamAppendResult<Types>>> {
-    stream::try_unfold((body, BytesMut::new()), |(mut body, mut received)| async move {
+/// A follower's answers as they come, until it is `left_behind`.
+fn answers(body: Incoming, left_behind: BoxFuture<'static, RPCError<Types>>) -> impl Stream<Item = Rpc<StreamAppendResult<Types>>> {
+    stream::try_unfold((body, BytesMut::new(), left_behind), |(mut body, mut received, mut left_behind)| async move {
         loop {
             if let Some(answer) = wire::take_answer(&mut received).map_err(unreachable)? {
-                return Ok(Some((answer, (body, received))));
+                return Ok(Some((answer, (body, received, left_behind))));
             }
-            match body.frame().await {
+            let frame = tokio::select! {
+                biased;
+                error = &mut left_behind => return Err(error),
+                frame = body.frame() => frame,
+            };
+            match frame {
                 Some(frame) => {
                     if let Ok(data) = frame.map_err(unreachable)?.into_data() {
                         received.extend_from_slice(&data);
@@ -280,7 +310,7 @@ mod tests {
     #[tokio::test]
     async fn heartbeats_do_not_share_the_connection_of_the_log() {
         let peers = Peers::new(NodeId(1), PeerSecurity { secret: None, tls: None }, crate::peer::client::Runtimes::here());
-        let mut group = GroupNetwork { group: GroupId::Metadata, peers: Some(peers.clone()), own: OwnMetrics::default() };
+        let mut group = GroupNetwork { group: GroupId::Metadata, peers: Some(peers.clone()), own: Arc::default() };
         // Nobody listens at port 1: which connection was wanted is known all the same.
         let follower = Member { name: "follower".to_owned(), replica: model::ReplicaId(1), rpc: "127.0.0.1:1".to_owned() };
         let option = RPCOption::new(Duration::from_secs(10));

@@ -13,7 +13,7 @@ use crate::identity::take_replica;
 use crate::leadership::Leadership;
 use crate::log_store::{LogStore, ToldOfFailures};
 use crate::metadata::{Metadata, Placement};
-use crate::network::{GroupNetwork, OwnMetrics};
+use crate::network::GroupNetwork;
 use crate::replica::{Replica, ReplicaParts};
 use crate::residents::Served;
 use crate::start::{Shared, is_empty, make_dir};
@@ -93,7 +93,7 @@ impl Shared {
             // A full disk is a reason to open it later; for openraft it would be the end of the group.
             log_of_group.reserve(FOUNDING_BYTES)?;
         }
-        let network = GroupNetwork { group, peers: self.peers().cloned(), own: OwnMetrics::default() };
+        let network = GroupNetwork { group, peers: self.peers().cloned(), own: Arc::default() };
         let raft = group::start(&name, node.0, founding, log, machine, network).await?;
         if log_of_group.sole_voter() && store.stats().applied >= log_of_group.last().map(|last| LogIndex(last.index)) {
             // What a merge has left that was killed may be the room that writes need.

@@ -39,7 +39,7 @@ pub(crate) use self::machine::{MetadataMachine, Published, Shown};
 pub use self::recover::{RecoveredMetadata, recover_stopped};
 use self::refresh::Refreshes;
 pub(crate) use self::state::{Placement, Splitting, State, missing};
-use crate::group::{Answer, METADATA, Proposal, Types};
+use crate::group::{self, Answer, METADATA, Proposal, Types};
 use crate::leadership::Leadership;
 use crate::log_store::Log;
 use crate::nodes::{NodeInfo, NodeState};
@@ -490,7 +490,7 @@ impl Metadata {
         self.save_asked.store(next, Ordering::Relaxed);
         // What the last save covered; this one's is let go at the next. A group that has stopped says so elsewhere.
         if saved > 0 {
-            let _ = member.raft.trigger().purge_log(saved - 1).await;
+            let _ = group::purge(&member.raft, &member.log, saved - 1).await;
         }
         let _ = member.raft.trigger().snapshot().await;
     }

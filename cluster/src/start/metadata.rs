@@ -22,7 +22,7 @@ use crate::leadership::Leadership;
 use crate::log_store::{LogStore, ToldOfFailures};
 use crate::metadata::command::Command;
 use crate::metadata::{self, Metadata, MetadataMachine, Published};
-use crate::network::{GroupNetwork, OwnMetrics};
+use crate::network::GroupNetwork;
 use crate::nodes::NodeInfo;
 use crate::peer::failure::{is_answer, with_way_out};
 use crate::shard_map::ShardMap;
@@ -111,7 +111,7 @@ impl Shared {
             false => Founding::With(self.founders(GroupId::Metadata, founders.iter().cloned())),
         };
         let log_of_group = log.log();
-        let network = GroupNetwork { group: GroupId::Metadata, peers: self.peers().cloned(), own: OwnMetrics::default() };
+        let network = GroupNetwork { group: GroupId::Metadata, peers: self.peers().cloned(), own: Arc::default() };
         let raft = group::start(METADATA, self.me.id.0, founding, log, machine, network).await?;
         if let Some(switchboard) = &self.switchboard {
             switchboard.connect_group(GroupId::Metadata, GroupHandle::Metadata(raft.clone()), log_of_group.clone());

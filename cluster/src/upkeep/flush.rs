@@ -356,7 +356,7 @@ impl Work {
             raft.trigger().snapshot().await.map_err(|e| e.to_string())?;
             let covers = |m: &openraft::RaftMetrics<crate::group::Types>| m.snapshot.as_ref().is_some_and(|s| s.index >= upto);
             raft.wait(Some(NOTE_TIMEOUT)).metrics(covers, "the flushed index is noted").await.map_err(|e| e.to_string())?;
-            raft.trigger().purge_log(upto).await.map_err(|e| e.to_string())
+            group::purge(raft, self.replica.log(), upto).await
         });
         if let Err(why) = noted {
             // Not an error of the flush: the log only stays longer.
