@@ -104,6 +104,8 @@ impl Cluster {
             }
             let lead: Vec<NodeId> = match is_full {
                 true => placement.replicas.iter().filter(|node| others.contains(node)).copied().collect(),
+                // It can flush nothing until it has fetched the files that it has missed.
+                false if replica.store().stats().behind > 0 => placement.replicas.clone(),
                 false => placement.replicas.iter().take(usize::from(since.elapsed() >= SETTLED)).copied().collect(),
             };
             let step = async {
