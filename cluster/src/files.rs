@@ -93,7 +93,8 @@ pub(crate) enum Lacks {
     Files,
 }
 
-/// Fetches what a replica lacks because it missed files when an edit was applied. What it lacks then.
+/// Fetches what a replica lacks because it missed files when an edit was applied. What it lacks then; an error where it cannot get
+/// the files that the other has now.
 pub(crate) async fn heal(replica: &Replica, peers: &Arc<Peers>, from: NodeId) -> Result<Lacks> {
     let path = format!("/peer/v1/shards/{}/snapshot", replica.shard());
     let snapshot = Snapshot::decode(&peers.call(from, Lane::Files, &path, Bytes::new()).await?)?;
@@ -109,7 +110,11 @@ pub(crate) async fn heal(replica: &Replica, peers: &Arc<Peers>, from: NodeId) ->
             // Later edits brought more; what was asked for once and is still not here is gone there, too.
             Adopted::Lacks(files) if files == asked => return Ok(Lacks::Files),
             Adopted::Lacks(files) => {
-                fetch(replica, peers, from, &files).await?;
+                // They may have been merged there, by an entry that this replica has yet to take.
+                if let Err(error) = fetch(replica, peers, from, &files).await {
+                    tracing::debug!(shard = %replica.shard(), node = %from, %error, "a file that this replica lacks is not to be had there");
+                    return Ok(Lacks::Files);
+                }
                 asked = files;
             }
         }

@@ -145,11 +145,14 @@ impl Flushing {
         if is_behind() && self.lacks.as_ref().is_some_and(|lacks| !at_once && Instant::now() < lacks.until) {
             return;
         }
-        let caught_up = if is_behind() { self.work.catch_up(&mut self.anew) } else { Ok(()) };
-        // One that has the files and needs the entries does not need more room.
+        let caught_up = if is_behind() { self.work.catch_up(&mut self.anew) } else { Ok(Lacks::Nothing) };
+        // One that has its leader's files must take entries, whatever it holds: they are what brings these into effect.
         self.work.replica.note_lack(caught_up.is_err());
-        if let Err(error) = caught_up {
-            tracing::warn!(group = self.work.replica.name(), %error, "this replica lacks files and could not get them; it is tried again");
+        let group = self.work.replica.name();
+        match caught_up {
+            Ok(Lacks::Nothing | Lacks::Entries) => {}
+            Ok(Lacks::Files) => tracing::warn!(group, "this replica lacks files that nobody has; it is looked at again"),
+            Err(error) => tracing::warn!(group, %error, "this replica lacks files and could not get them; it is tried again"),
         }
         self.lacks = is_behind().then(|| {
             let pause = self.lacks.as_ref().map_or(RETRY_FIRST, |lacks| (lacks.pause * 2).min(RETRY_LONGEST));
@@ -240,29 +243,32 @@ fn is_seal_due(signs: &Signs) -> bool {
 
 impl Work {
     /// Fetches the files that this replica lacks. They may be here and not be in effect yet: then it is tried again when more of the
-    /// log is applied.
-    fn catch_up(&self, anew: &mut Unapplied) -> Result<()> {
+    /// log is applied. [`Lacks::Files`]: it has all of its leader's, and that is not enough.
+    fn catch_up(&self, anew: &mut Unapplied) -> Result<Lacks> {
         let still = |why| Error::NoMajority { shard: self.replica.shard(), what: "has the files that this replica lacks".to_owned(), why };
         // They may be on this disk, which could not be read when the edit was applied.
         let store = self.replica.store();
         if store.adopt(store.snapshot()?)? == Adopted::Whole {
-            return Ok(());
+            return Ok(Lacks::Nothing);
         }
         // Whoever else had them is gone for ever, or there never was anybody. What the log has beyond is applied before: it may bring them.
         if group::term_led(self.replica.raft()).is_some() && self.replica.log().sole_voter() {
-            return self.write_anew(anew);
+            return self.write_anew(anew).map(|()| Lacks::Nothing);
         }
         let Some(peers) = &self.peers else { return Err(still("they cannot be read here".to_owned())) };
         let leader = self.replica.leader().filter(|node| *node != peers.me());
         // A leader that lacks files asks those who may have them.
         let members = self.replica.raft().voter_ids().map(NodeId).filter(|node| *node != peers.me() && Some(*node) != leader);
-        let mut last = None;
+        let (mut last, mut has_leaders) = (None, false);
         for node in leader.into_iter().chain(members) {
             match self.wait_for(files::heal(&self.replica, peers, node)) {
-                Ok(Lacks::Nothing | Lacks::Entries) => return Ok(()),
-                Ok(Lacks::Files) => {}
+                Ok(Lacks::Files) => has_leaders |= Some(node) == leader,
+                Ok(lacks) => return Ok(lacks),
                 Err(error) => last = Some(error),
             }
+        }
+        if has_leaders {
+            return Ok(Lacks::Files);
         }
         Err(still(last.map_or_else(|| "nobody has all of them".to_owned(), |error| error.to_string())))
     }

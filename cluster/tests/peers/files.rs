@@ -57,6 +57,84 @@ async fn a_follower_that_gets_no_files_takes_no_more_rows_than_its_memory_may_ho
     has_all(world.node(full), &table, &rows).await;
 }
 
+/// It has stopped taking entries for its memory's sake, and the next one tells that the files which it lacks are merged.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_follower_that_lacks_files_which_are_merged_meanwhile_takes_entries_again() {
+    let mut world = World::new(&["storage", "storage", "storage"], 1);
+    world.flush_bytes = 16 << 10;
+    world.start(&[0, 1, 2], Some(3)).await;
+    let (table, mut rows) = (world.table().await, Rows::new());
+    let leader = world.leader(SHARD).await;
+    let (lacks, other, node) = ((leader + 1) % 3, (leader + 2) % 3, world.node(leader).clone());
+    world.files_held.send_modify(|held| _ = held.insert(world.node(lacks).node_id().to_string()));
+    for round in 0..2 {
+        let points: Vec<(i64, f64)> = (0..10_000).map(|i| (10_000 * round + i, 0.5)).collect();
+        node.write(SHARD, part(&node, &table, round as u64, "phone-1", &points).1).await.unwrap();
+        rows.extend(points.into_iter().map(|(time, celsius)| (("phone-1".to_owned(), NOW.0 + time), celsius)));
+        node.flush(None).await.unwrap();
+    }
+    let applied = |node: &Cluster| node.shard_status()[0].applied;
+    wait("it has applied all", || async { (applied(world.node(lacks)) == applied(&node)).then_some(()) }).await;
+    world.files_refused.store(usize::MAX, Relaxed);
+    world.heal();
+    // Two looks at both others, and more: the first look has surely ended.
+    wait("it has asked in vain", || async { (world.files_refused.load(Relaxed) < usize::MAX - 5).then_some(()) }).await;
+    world.files_refused.store(0, Relaxed);
+    wait("a merge", || async { node.compact(None).await.ok() }).await;
+    let is_tidy = |i: usize| world.live(i).len() == 1 && world.on_disk(i) == world.live(i);
+    wait("what was merged to go", || async { (is_tidy(leader) && is_tidy(other)).then_some(()) }).await;
+    world.kill(other);
+    world.files_held.send_modify(HashSet::clear);
+    let part = part(&node, &table, 2, "phone-2", &[(0, 0.5)]).1;
+    let writes = || async { tokio::time::timeout(Duration::from_secs(5), node.write(SHARD, part.clone())).await.ok()?.ok() };
+    wait("the two that are left to take a write", writes).await;
+    rows.insert(("phone-2".to_owned(), NOW.0), 0.5);
+    has_all(world.node(lacks), &table, &rows).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_that_lacks_files_gives_way_to_a_member_that_has_them() {
+    let (world, ..) = one_file_and_rows().await;
+    let id = |i: usize| world.node(i).node_id();
+    // Of members with equal logs it is the one that is handed to.
+    let lacks = (0..3).max_by_key(|&i| id(i)).unwrap();
+    let [first, other] = [1, 2].map(|i| (lacks + i) % 3);
+    let place = async |order: [usize; 3]| {
+        wait("other places", || async { world.node(0).place(SHARD, world.node(0).replicas(SHARD), order.map(id).to_vec()).await.ok() })
+            .await
+    };
+    place([first, other, lacks]).await;
+    wait("the first to lead", || async { (world.leader(SHARD).await == first).then_some(()) }).await;
+    world.files_held.send_modify(|held| _ = held.insert(id(lacks).to_string()));
+    world.node(first).flush(None).await.unwrap();
+    place([lacks, other, first]).await;
+    let applied = |i: usize| world.node(i).shard_status()[0].applied;
+    wait("it has applied all", || async { (applied(lacks) == applied(first)).then_some(()) }).await;
+    world.node(first).hand_over().await;
+    wait("another to lead", || async { (world.leader(SHARD).await == other).then_some(()) }).await;
+}
+
+/// Its disk hangs, say: it answers no entry, and its connections stay.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_follower_that_answers_nothing_does_not_keep_its_leaders_log() {
+    let mut world = World::new(&["storage", "storage", "storage"], 1);
+    (world.flush_bytes, world.kept_log_bytes) = (1 << 20, 0);
+    world.start(&[0, 1, 2], Some(3)).await;
+    let (table, mut rows) = (world.table().await, Rows::new());
+    let leader = world.leader(SHARD).await;
+    let (silent, node) = ((leader + 1) % 3, world.node(leader).clone());
+    world.let_hear(|_, to| to != silent);
+    let points: Vec<(i64, f64)> = (0..20_000).map(|time| (time, (time as f64).sin())).collect();
+    for sequence in 0..40 {
+        let part = part(&node, &table, sequence, "phone-1", &points).1;
+        wait("room in memory", || async { node.write(SHARD, part.clone()).await.ok() }).await;
+    }
+    rows.extend(points.into_iter().map(|(time, celsius)| (("phone-1".to_owned(), NOW.0 + time), celsius)));
+    wait("the log to be let go of", || async { (node.shard_status()[0].wal_bytes < 8 << 20).then_some(()) }).await;
+    world.heal();
+    has_all(world.node(silent), &table, &rows).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_flushed_table_is_in_files_though_its_leader_has_changed_meanwhile() {
     let (world, table, mut rows) = one_file_and_rows().await;
