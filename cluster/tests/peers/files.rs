@@ -81,10 +81,14 @@ async fn a_follower_that_lacks_files_which_are_merged_meanwhile_takes_entries_ag
     wait("it has asked in vain", || async { (world.files_refused.load(Relaxed) < usize::MAX - 5).then_some(()) }).await;
     world.files_refused.store(0, Relaxed);
     wait("a merge", || async { node.compact(None).await.ok() }).await;
+    // A file stays while it is being sent.
+    world.files_refused.store(usize::MAX, Relaxed);
+    world.heal();
     let is_tidy = |i: usize| world.live(i).len() == 1 && world.on_disk(i) == world.live(i);
     wait("what was merged to go", || async { (is_tidy(leader) && is_tidy(other)).then_some(()) }).await;
     world.kill(other);
     world.files_held.send_modify(HashSet::clear);
+    world.files_refused.store(0, Relaxed);
     let part = part(&node, &table, 2, "phone-2", &[(0, 0.5)]).1;
     let writes = || async { tokio::time::timeout(Duration::from_secs(5), node.write(SHARD, part.clone())).await.ok()?.ok() };
     wait("the two that are left to take a write", writes).await;
