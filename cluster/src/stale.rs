@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// Signs that are remembered until what they told is applied; the oldest go first, which makes the answer too old,
+/// Signs that are remembered until what they told is applied; then every other one goes, which makes the answer too old,
 /// never too young.
 const MAX_MARKS: usize = 64;
 
@@ -39,7 +39,12 @@ impl Heard {
             Some((at, last)) if *last == committed => *at = now,
             _ => {
                 if marks.waiting.len() >= MAX_MARKS {
-                    marks.waiting.pop_front();
+                    // Not the oldest: a replica that stays further behind than all of them would never reach one.
+                    let mut is_kept = false;
+                    marks.waiting.retain(|_| {
+                        is_kept = !is_kept;
+                        is_kept
+                    });
                 }
                 marks.waiting.push_back((now, committed));
             }
@@ -86,5 +91,19 @@ mod tests {
         assert!(heard.age(Some(7)).unwrap() <= before);
         assert!(heard.age(Some(6)).is_some(), "what was reached stays reached");
         assert_eq!([None, Some(4), Some(5)].map(|applied| heard.has_caught_up(applied)), [false, false, true]);
+    }
+
+    #[test]
+    fn a_replica_that_stays_far_behind_does_not_seem_ever_older() {
+        let (heard, behind) = (Heard::default(), 3 * MAX_MARKS as u64);
+        let mut half_way = Instant::now();
+        for committed in behind..20 * behind {
+            if committed == 10 * behind {
+                half_way = Instant::now();
+            }
+            heard.note(Some(committed));
+            heard.age(Some(committed - behind));
+        }
+        assert!(heard.0.lock().reached >= Some(half_way));
     }
 }
