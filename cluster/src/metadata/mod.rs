@@ -17,7 +17,7 @@ mod state;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::future::Future;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -87,6 +87,8 @@ pub(crate) struct Metadata {
     peers: Option<Arc<Peers>>,
     /// The member that led when it was asked last.
     leader: Mutex<Option<Answerer>>,
+    /// How many others were asked so far. Each search goes on where the last has ended: the first few may take all of its time.
+    guesses: AtomicUsize,
     runtime: Handle,
     published: Arc<Published>,
     waiting: Mutex<Waiting>,
@@ -119,6 +121,7 @@ impl Metadata {
             member,
             peers,
             leader: Mutex::default(),
+            guesses: AtomicUsize::new(0),
             runtime,
             published,
             waiting: Mutex::default(),
@@ -252,7 +255,7 @@ impl Metadata {
             // What this member lacks is of no interest to who is to ask another one.
             return Err(match member.raft.is_leader() {
                 true => error,
-                false => not_leading(member.raft.metrics().borrow_watched().current_leader),
+                false => self.not_leading(None),
             });
         }
         match member.raft.client_write(proposal).await {
@@ -260,7 +263,7 @@ impl Metadata {
                 Answer::Metadata(decided) => Ok(Answered { next: response.log_id.index + 1, decided }),
                 other => unreachable!("the metadata group answers commands with decisions, not {other:?}"),
             },
-            Err(RaftError::APIError(ClientWriteError::ForwardToLeader(to))) => Err(not_leading(to.leader_id)),
+            Err(RaftError::APIError(ClientWriteError::ForwardToLeader(to))) => Err(self.not_leading(to.leader_id)),
             Err(RaftError::APIError(other)) => Err(Error::NoMetadataLeader { why: other.to_string() }),
             Err(RaftError::Fatal(fatal)) => Err(ended(fatal)),
         }
@@ -311,7 +314,7 @@ impl Metadata {
         }
         match member.raft.ensure_linearizable(ReadPolicy::ReadIndex).await {
             Ok(_) => Ok(self.published.next()),
-            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(to))) => Err(not_leading(to.leader_id)),
+            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(to))) => Err(self.not_leading(to.leader_id)),
             Err(RaftError::APIError(other)) => Err(Error::NoMetadataLeader { why: other.to_string() }),
             Err(RaftError::Fatal(fatal)) => Err(ended(fatal)),
         }
@@ -356,6 +359,11 @@ impl Metadata {
         Some((now.current_term, now.current_leader))
     }
 
+    /// What this member says where it does not lead. One that does not vote hears of no `leader`, and names whom it would ask itself.
+    fn not_leading(&self, leader: Option<u64>) -> Error {
+        not_leading(leader.or_else(|| self.leader().filter(|_| !self.leads()).map(|node| node.0)))
+    }
+
     /// Takes note that a member leads.
     fn led_by(&self, node: NodeId) {
         *self.leader.lock() = Some(Answerer { node, heard: self.heard() });
@@ -373,19 +381,19 @@ impl Metadata {
         Fut: Future<Output = Result<T>>,
     {
         let deadline = Instant::now() + LEADER_TIMEOUT;
-        let (mut turn, mut others) = (0, 0);
+        let (mut turn, mut named) = (0, None);
         loop {
             // Every other time somebody else is asked: whom this node takes for the leader may be none any more.
-            let leader = self.leader().filter(|leader| turn % 2 == 0 && !self.state().has_given_up(*leader));
+            let leader = if turn % 2 == 0 { named.take().or_else(|| self.leader()) } else { None };
+            let leader = leader.filter(|leader| !self.state().has_given_up(*leader));
             let at = match (&self.member, &self.peers, leader) {
                 (Some(member), None, _) => At::Here(member),
                 (Some(member), _, _) if member.raft.is_leader() => At::Here(member),
                 (_, Some(peers), Some(node)) if node != peers.me() => At::There(peers, node),
                 (_, Some(peers), _) => {
-                    let Some(node) = self.someone(peers, others) else {
+                    let Some(node) = self.someone(peers) else {
                         return Err(Error::NoMetadataLeader { why: "no storage node is known".to_owned() });
                     };
-                    others += 1;
                     At::There(peers, node)
                 }
                 (None, None, _) => unreachable!("a node without peers is the group's member"),
@@ -418,6 +426,7 @@ impl Metadata {
                     *known = None;
                 }
             }
+            named = named_leader(&error).or(named);
             if Instant::now() + TRY_AGAIN >= deadline {
                 return Err(match error {
                     Error::NoMetadataLeader { why } => Error::NoMetadataLeader { why },
@@ -428,13 +437,13 @@ impl Metadata {
         }
     }
 
-    /// A node that may lead the group, another one each turn.
-    fn someone(&self, peers: &Peers, turn: usize) -> Option<NodeId> {
+    /// A node that may lead the group, another one each time.
+    fn someone(&self, peers: &Peers) -> Option<NodeId> {
         let may = self.may_know(peers);
         if may.is_empty() {
             return None;
         }
-        Some(may[turn % may.len()])
+        Some(may[self.guesses.fetch_add(1, Ordering::Relaxed) % may.len()])
     }
 
     /// Returns when this node shows the entry before `next`.
@@ -522,9 +531,16 @@ fn ended(fatal: Fatal<Types>) -> Error {
     }
 }
 
+/// What a member says that does not lead. Other nodes read it, of other versions too: see [`named_leader`].
 fn not_leading(leader: Option<u64>) -> Error {
     let why = leader.map_or("nobody leads it".to_owned(), |node| format!("node {node} leads it"));
     Error::NoMetadataLeader { why }
+}
+
+/// Whom [`not_leading`] has named.
+fn named_leader(error: &Error) -> Option<NodeId> {
+    let Error::NoMetadataLeader { why } = error else { return None };
+    why.strip_prefix("node ")?.strip_suffix(" leads it")?.parse().ok().map(NodeId)
 }
 
 /// What a node is told that was given up and is there all the same.
@@ -544,6 +560,12 @@ enum At<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_refusal_names_the_leader_to_the_node_that_asked() {
+        let heard = |error: Error| named_leader(&crate::peer::refusal::decode(&crate::peer::refusal::encode(&error)).unwrap());
+        assert_eq!([Some(7), None].map(|leader| heard(not_leading(leader))), [Some(NodeId(7)), None]);
+    }
 
     #[test]
     fn whoever_has_answered_is_asked_again_until_this_nodes_member_hears_of_another_leader() {
