@@ -29,6 +29,11 @@ const TRY_AGAIN: Duration = Duration::from_millis(100);
 pub(super) const TOO_OLD: Duration = Duration::from_secs(15);
 
 impl Metadata {
+    /// Whether this node has lately heard what the leader says, from whomever.
+    pub(crate) fn has_fresh_news(&self) -> bool {
+        self.published.fresh.lock().is_some_and(|fresh| fresh.elapsed() < TOO_OLD)
+    }
+
     /// The nodes that may be members, the likeliest first: the storage nodes that were not given up. While this node knows of none, or has
     /// heard nothing since its start, also everybody else whom it has met: those that it knows from before may all have been replaced.
     pub(super) fn may_know(&self, peers: &Peers) -> Vec<NodeId> {

@@ -38,6 +38,8 @@ const REPLICATION: u32 = 3;
 const STRANGERS_PATIENCE: Duration = Duration::from_secs(5);
 /// Between two tries to have something decided while the cluster is coming into being.
 const TRY_AGAIN: Duration = Duration::from_millis(100);
+/// A node that hears nothing of the metadata any more looks for the others so often.
+const HELLO_AGAIN: Duration = Duration::from_secs(5);
 /// While a node waits to hear what was decided, it says so after this time, and then this often.
 const TELL_FIRST: Duration = Duration::from_secs(5);
 const TELL_EVERY: Duration = Duration::from_secs(30);
@@ -122,7 +124,7 @@ impl Shared {
     }
 
     /// Tells those who may not know where this node is now, and learns where they are; again while the node knows of
-    /// nothing decided. Refused where one of them knows that this node was given up: with others that were it could go on as if
+    /// nothing decided, or has no member and hears nothing. Refused where one of them knows that this node was given up: with others that were it could go on as if
     /// nothing had been; and where nobody of its own cluster is there and others are of another one.
     async fn say_hello(&self, metadata: &Arc<Metadata>) -> Result<()> {
         let (Some(switchboard), Some(with)) = (&self.switchboard, &self.options.peers) else { return Ok(()) };
@@ -160,7 +162,7 @@ impl Shared {
             return Err(Error::OtherCluster { why: metadata::given_up(&self.me.name) });
         }
         tokio::spawn(async move {
-            let mut news = metadata.news();
+            let (mut news, mut was_lost) = (metadata.news(), false);
             loop {
                 for node in metadata.state().nodes.values() {
                     if decided.insert(node.id, node.rpc.clone()).as_ref() != Some(&node.rpc) {
@@ -170,9 +172,18 @@ impl Shared {
                 if metadata.state().cluster.is_none() {
                     ask(switchboard.clone(), metadata.clone(), join.clone(), me).await;
                     let _ = tokio::time::timeout(TRY_AGAIN * 5, news.changed()).await;
-                } else if news.changed().await.is_err() {
-                    return;
+                    continue;
                 }
+                let _ = tokio::time::timeout(HELLO_AGAIN, news.changed()).await;
+                // All storage nodes may have other addresses by now, and none of them remembers this one before they have a leader.
+                let is_lost = metadata.own().is_none() && !metadata.has_fresh_news();
+                if is_lost {
+                    ask(switchboard.clone(), metadata.clone(), join.clone(), me).await;
+                } else if was_lost {
+                    // What others remembered meanwhile may be older than what was decided.
+                    decided.clear();
+                }
+                was_lost = is_lost;
             }
         });
         Ok(())

@@ -220,6 +220,41 @@ async fn a_follower_whose_disk_is_full_waits_and_goes_on_when_there_is_room() {
     has_all(world.node(full), &table, &rows).await;
 }
 
+/// Its connections stay, and the first storage node that it would ask answers nothing.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_without_a_member_gets_past_a_storage_node_that_hangs() {
+    let mut world = World::new(&["storage", "storage", "storage", "ingest"], 1);
+    world.start(&[0, 1, 2, 3], Some(3)).await;
+    let first = (0..3).min_by_key(|&i| world.node(i).node_id()).unwrap();
+    wait("another to lead", || async {
+        world.node(first).hand_over().await;
+        world.node(first).leads().is_empty().then_some(())
+    })
+    .await;
+    world.let_hear(|_, to| to != first);
+    world.kill(3);
+    world.start(&[3], None).await;
+    wait("a decision", || async { world.node(3).create_database(DATABASE, None, None).await.ok() }).await;
+}
+
+/// The storage nodes are not told to join it, and it knows only one name that leads to them.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_running_node_finds_storage_nodes_that_have_all_come_back_at_other_addresses() {
+    let mut world = World::new(&["storage", "storage", "ingest", "storage"], 1);
+    world.start(&[0, 1, 2], Some(2)).await;
+    for i in [0, 1] {
+        world.kill(i);
+    }
+    let mut elsewhere = World::new(&["storage"; 2], 1).hosts;
+    elsewhere[0] = world.hosts.pop().unwrap();
+    for (host, new) in world.hosts.iter_mut().zip(elsewhere) {
+        (host.listener, host.address) = (new.listener, new.address);
+    }
+    world.hosts[2].address = world.hosts[0].address.clone();
+    world.start(&[0, 1], None).await;
+    wait("it has found them", || async { world.node(2).refresh().await.ok() }).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_without_a_member_finds_whoever_leads_the_metadata_now() {
     let mut world = World::new(&["storage", "storage", "ingest"], 1);
