@@ -29,7 +29,7 @@ use openraft::raft::{
     VoteRequest, VoteResponse,
 };
 use openraft::{Instant, OptionalSend, RaftMetrics};
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 
 use crate::group::{GroupId, LEASE, Member, Membership, Snapshot, Types, Vote, voter_sets};
 use crate::peer::wire;
@@ -183,8 +183,11 @@ impl RaftNetworkV2<Types> for MemberNetwork {
             return stream_append_sequential(self, input, option);
         }
         async move {
-            let chunks =
-                input.flat_map(|request| stream::iter(wire::append_chunks(&request)).map(|chunk| Ok::<_, io::Error>(Frame::data(chunk))));
+            // hyper goes on with a request whose answer is dropped, and it would take entries away from the next one.
+            let (answered, dropped) = oneshot::channel::<()>();
+            let chunks = input
+                .take_until(dropped)
+                .flat_map(|request| stream::iter(wire::append_chunks(&request)).map(|chunk| Ok::<_, io::Error>(Frame::data(chunk))));
             let body = StreamBody::new(chunks).boxed_unsync();
             let request = Request::post(self.path("stream")).body(body).map_err(unreachable)?;
             let begun = async {
@@ -197,7 +200,7 @@ impl RaftNetworkV2<Types> for MemberNetwork {
                     let answered = crate::peer::client::read_whole(&self.target.to_string(), response).await;
                     return Err(answered.err().map_or_else(|| unreachable("an answer that is none"), unreachable));
                 }
-                Ok(answers(response.into_body(), left_behind).boxed())
+                Ok(answers(response.into_body(), left_behind).inspect(move |_| _ = &answered).boxed())
             };
             match begun.await {
                 // openraft tries again at once: a thousand times a second, for each group, while a node is down or opens its shards.
@@ -304,6 +307,27 @@ mod tests {
         // What 2 decided alone, 1 may lack: it has not heard yet that it left.
         assert_eq!([of(&[&[2]]), of(&[&[1, 2], &[2]])], [Some(ReplicaId(2)); 2]);
         assert_eq!(of(&[&[1, 3]]), Some(ReplicaId(2)), "it only learns");
+    }
+
+    #[tokio::test]
+    async fn a_stream_whose_answers_are_dropped_takes_no_more_entries() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let follower = Member { name: "follower".to_owned(), replica: ReplicaId(1), rpc: listener.local_addr().unwrap().to_string() };
+        // It keeps the request, and its answer goes on for ever.
+        let answer = |request: Request<Incoming>| async {
+            let nothing = stream::pending::<io::Result<Frame<Bytes>>>().inspect(move |_| _ = &request);
+            http::Response::new(StreamBody::new(nothing).boxed_unsync())
+        };
+        let (_open, closed) = watch::channel(false);
+        tokio::spawn(crate::peer::serve::serve(listener, None, crate::peer::PeerDoor::new(PeerSecurity::default()), 2, answer, closed));
+        let peers = Peers::new(NodeId(1), PeerSecurity::default(), crate::peer::client::Runtimes::here());
+        let mut group = GroupNetwork { group: GroupId::Metadata, peers: Some(peers), own: Arc::default() };
+
+        let (mut entries, taken) = oneshot::channel::<AppendEntriesRequest<Types>>();
+        let mut to_follower = group.new_client(2, &follower).await;
+        let patience = Duration::from_secs(60);
+        drop(to_follower.stream_append(taken.map(|entry| entry.unwrap()).into_stream(), RPCOption::new(patience)).await.unwrap());
+        tokio::time::timeout(patience, entries.closed()).await.expect("nobody waits for entries any more");
     }
 
     /// A sign of life that waits behind megabytes of the log is none.
