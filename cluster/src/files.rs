@@ -97,7 +97,9 @@ pub(crate) enum Lacks {
 /// the files that the other has now.
 pub(crate) async fn heal(replica: &Replica, peers: &Arc<Peers>, from: NodeId) -> Result<Lacks> {
     let path = format!("/peer/v1/shards/{}/snapshot", replica.shard());
-    let snapshot = Snapshot::decode(&peers.call(from, Lane::Files, &path, Bytes::new()).await?)?;
+    let silent = |_| Error::PeerFailed { node: from.to_string(), why: "it does not say which files it has".to_owned() };
+    let snapshot =
+        Snapshot::decode(&tokio::time::timeout(SILENCE, peers.call(from, Lane::Files, &path, Bytes::new())).await.map_err(silent)??)?;
     fetch(replica, peers, from, snapshot.files()).await?;
     if snapshot.flushed().map(|(_, index)| index) > replica.store().stats().applied {
         return Ok(Lacks::Entries);
