@@ -29,6 +29,8 @@ const LOOK_EVERY: Duration = Duration::from_millis(500);
 const MAX_MOVING: usize = 2;
 /// A shard on its way that gets no further for as long as a node may be out of reach, and for so long at least, stays where it is.
 const MOVE_PATIENCE: Duration = Duration::from_secs(10);
+/// A node that was in reach within so long is only late.
+const LATE_FOR: Duration = Duration::from_secs(10);
 /// Where a shard could not get on, no other is placed for so long.
 const AVOIDED_FOR: Duration = Duration::from_secs(3_600);
 
@@ -264,7 +266,12 @@ impl Cluster {
         let next = |may_hold: &[NodeId]| {
             placement::next(&state.placements, &under_way.may_move, &state.nodes, may_hold, state.replication, &state.moves)
         };
-        let Some(next) = placement::avoiding(&roll.may_hold, &seen.avoided_of(&roll.may_hold), next, is_repair) else { return Ok(()) };
+        // A node that has missed a roll call is a better place than one that is avoided, where a try takes minutes.
+        let is_late =
+            |node: &NodeId| !placement::leaves(&state.nodes, node) && seen.reached.get(node).is_some_and(|at| at.elapsed() < LATE_FOR);
+        let may_be_back = seen.silent.iter().any(is_late);
+        let is_urgent = |change: &(ShardId, Vec<NodeId>)| is_repair(change) && !may_be_back;
+        let Some(next) = placement::avoiding(&roll.may_hold, &seen.avoided_of(&roll.may_hold), next, is_urgent) else { return Ok(()) };
         // What is missing does not wait until the load is spread.
         if (if is_repair(&next) { under_way.repairs } else { under_way.moving }) < MAX_MOVING {
             let (shard, replicas) = next;
