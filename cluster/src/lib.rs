@@ -19,13 +19,14 @@
 //! | `repair` | damaged files, replaced by whole ones of other replicas |
 //! | `metadata` | what all nodes agree on: databases, tables, columns, nodes, shards, places |
 //! | [`shard_map`], `placement`, `places`, `turns`, `members` | device to shard; where replicas should be; deciding it, and whom to ask; making it so |
+//! | `moving`, `handed` | does a shard on its way get further; when its leader tries again to hand it over |
 //! | `split`, `moves` | one range becoming two; what is and was on its way |
 //! | [`peer`], `network`, `switchboard` | what nodes say to each other; raft's part of it; who a request is put through to |
 //! | `group`, `log_store`, `log_record`, `state_machine` | raft's types, its log in `storage::wal`, its entries applied |
 //! | `recover` | giving up replicas that are gone for ever, on an operator's word |
 //! | `status` | what the nodes tell of their shards |
 //! | `dead_leaders` | which leaders have ended, sooner than their silence tells |
-//! | `blocking` | work that waits for the disk |
+//! | `blocking`, `watchdog` | work that waits for the disk; a disk that hangs |
 //! | `check` | what a stopped node's directory lacks |
 //! | [`trace`] | the trace that a request belongs to, on its way to other nodes |
 //! | [`tokens`] | who is let in, and what they may do |
@@ -44,6 +45,7 @@ pub mod error;
 mod files;
 mod forward;
 mod group;
+mod handed;
 mod health;
 mod identity;
 mod leadership;
@@ -84,6 +86,7 @@ pub mod tokens;
 pub mod trace;
 mod turns;
 mod upkeep;
+mod watchdog;
 
 pub use check::{catalog_of, check_data_dir};
 pub use databases::Agreed;

@@ -18,6 +18,7 @@ use tokio::time::Instant;
 
 use crate::forward::Leading;
 use crate::group::{GroupId, Member, Membership, Types};
+use crate::handed::Handed;
 use crate::metadata::command::Command;
 use crate::metadata::{self, State};
 use crate::node::Cluster;
@@ -34,14 +35,12 @@ const LOOK_EVERY: Duration = Duration::from_millis(500);
 const TELL_AGAIN: Duration = Duration::from_secs(60);
 /// A member this near to the end of the log may vote, or lead: the rest is a moment's work.
 const NEAR_ENTRIES: u64 = 64;
-/// A shard stays with the leader that it has for so long before it is handed to the one that should lead it.
-const SETTLED: Duration = Duration::from_secs(3);
 /// What a node says that is there and wants to lead nothing and to get no replicas; others say nothing.
 pub(crate) const RESTS: &str = "rests";
 /// How long a node may take to answer.
 pub(crate) const ASK_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a step of one shard may hold up the others; what was begun goes on.
-const STEP_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a step of one group may hold up the others; what was begun goes on.
+pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Members that vote are asked for their replica's number at every Nth look.
 const LOOKS_PER_NUMBER: u64 = 20;
 
@@ -69,6 +68,7 @@ pub(crate) async fn keep(cluster: Weak<Cluster>) {
 struct Seen {
     /// Since when this node leads a shard.
     leads: BTreeMap<ShardId, Instant>,
+    handed: Handed,
     /// When it was last told that a shard's members are not where they should be.
     told: BTreeMap<ShardId, Instant>,
     /// Looks so far.
@@ -80,13 +80,14 @@ impl Cluster {
         let state = self.metadata.state().clone();
         seen.looks += 1;
         // Another's disk may have room. All are asked at once: one that is silent would hold up each shard.
-        let is_full = self.shared.room.check().is_err();
-        let others = if is_full { self.who_may_lead().await } else { BTreeSet::new() };
+        let gives_way = self.gives_way();
+        let others = if gives_way { self.who_may_lead().await } else { BTreeSet::new() };
         for slot in self.residents.all() {
             let Ok(served) = &slot.served else { continue };
             let (shard, replica) = (slot.shard, &served.replica);
             if !replica.raft().is_leader() {
                 seen.leads.remove(&shard);
+                seen.handed.note_leader(shard, replica.leader());
                 continue;
             }
             // Whoever has stopped answers nothing, and who is led by it answers nothing either.
@@ -98,21 +99,24 @@ impl Cluster {
             let asks_all = seen.looks.is_multiple_of(LOOKS_PER_NUMBER) || !seen.leads.contains_key(&shard);
             let since = *seen.leads.entry(shard).or_insert_with(Instant::now);
             let Some(placement) = state.placements.get(&shard) else { continue };
-            let Ok(_alone) = replica.changing().try_lock() else { continue };
-            if must_stay(replica, &state) {
-                continue;
-            }
-            let lead: Vec<NodeId> = match is_full {
-                true => placement.replicas.iter().filter(|node| others.contains(node)).copied().collect(),
-                // It can flush nothing until it has fetched the files that it has missed.
-                false if replica.store().stats().behind > 0 => placement.replicas.clone(),
-                false => placement.replicas.iter().take(usize::from(since.elapsed() >= SETTLED)).copied().collect(),
-            };
+            let (raft, group) = (replica.raft(), GroupId::Shard(shard));
             let step = async {
-                match self.correct_numbers(replica, &placement.replicas, asks_all).await? {
-                    true => Ok(()),
-                    false => self.step(replica.raft(), GroupId::Shard(shard), &placement.replicas, &lead, &state).await,
+                // One that lacks files can flush nothing until it has fetched them.
+                if (gives_way || replica.store().stats().behind > 0) && !replica.is_cut_off() {
+                    let able: Vec<NodeId> = placement.replicas.iter().copied().filter(|node| !gives_way || others.contains(node)).collect();
+                    if self.hand_to(raft, group, &able).await?.is_some() {
+                        return Ok(());
+                    }
                 }
+                let Ok(_alone) = replica.changing().try_lock() else { return Ok(()) };
+                if must_stay(replica, &state) || self.correct_numbers(replica, &placement.replicas, asks_all).await? {
+                    return Ok(());
+                }
+                let first = placement.replicas.first().filter(|first| since.elapsed() >= seen.handed.settled(shard, **first));
+                if let Some(to) = self.step(raft, group, &placement.replicas, first.copied(), &state).await? {
+                    seen.handed.note_handed(shard, to);
+                }
+                Ok(())
             };
             let late = || Err(Error::NoLeader { shard });
             let step = tokio::time::timeout(STEP_TIMEOUT, step).await.unwrap_or_else(|_| late());
@@ -167,15 +171,16 @@ impl Cluster {
         Ok(false)
     }
 
-    /// One step of a group towards the members that it should have.
+    /// One step of a group towards the members that it should have, and to being led by the `first`. Whom it was handed to, if that was the
+    /// step.
     pub(crate) async fn step<SM>(
         &self,
         raft: &Raft<Types, SM>,
         group: GroupId,
         should: &[NodeId],
-        lead: &[NodeId],
+        first: Option<NodeId>,
         state: &State,
-    ) -> Result<()>
+    ) -> Result<Option<NodeId>>
     where
         SM: RaftStateMachine<Types>,
     {
@@ -190,16 +195,16 @@ impl Cluster {
         // Half of an earlier change is done. While it is, nobody is told who votes, and a move that gets no further is not taken back.
         if is_joint && !should_ids.is_subset(&voters) {
             let rest = ChangeMembers::AddVoterIds(BTreeSet::from([me.0]));
-            return raft.change_membership(rest, false).await.map(drop).map_err(|e| failed("a change of members", e.to_string()));
+            return raft.change_membership(rest, false).await.map(|_| None).map_err(|e| failed("a change of members", e.to_string()));
         }
         if let Some(&new) = should.iter().find(|node| !known.contains(&node.0)) {
-            let Some(info) = state.nodes.get(&new) else { return Ok(()) };
+            let Some(info) = state.nodes.get(&new) else { return Ok(None) };
             // It must have opened its replica: the membership carries the replica's own number.
-            let Some(replica) = self.replica_to_take_in(group, info, metrics.current_term).await? else { return Ok(()) };
+            let Some(replica) = self.replica_to_take_in(group, info, metrics.current_term).await? else { return Ok(None) };
             let member = Member { name: info.name.clone(), replica, rpc: info.rpc.clone() };
             tracing::info!(%group, node = info.name, "a new member learns the log");
             raft.add_learner(new.0, member, false).await.map_err(|e| failed("a learner", e.to_string()))?;
-            return Ok(());
+            return Ok(None);
         }
         // The one who leads votes to the end: it first hands over.
         let wanted: BTreeSet<u64> = should_ids.iter().copied().chain((!should_ids.contains(&me.0)).then_some(me.0)).collect();
@@ -214,7 +219,7 @@ impl Cluster {
                 let change = ChangeMembers::ReplaceAllVoters(wanted.clone());
                 raft.change_membership(change, false).await.map_err(|e| failed("a change of members", e.to_string()))?;
                 tracing::info!(%group, ?wanted, "the members that vote have changed");
-                return Ok(());
+                return Ok(None);
             }
         }
         // Any change ends a joint one, perhaps without the one who leads.
@@ -222,20 +227,27 @@ impl Cluster {
             raft.change_membership(ChangeMembers::RemoveNodes(BTreeSet::from([*stranger])), false)
                 .await
                 .map_err(|e| failed("the end of a member", e.to_string()))?;
-            return Ok(());
+            return Ok(None);
         }
-        let may_lead = match should_ids.contains(&me.0) {
-            true => lead,
-            // Whoever leaves goes, though the first of the others cannot lead.
-            false => should,
-        };
-        for &to in may_lead.iter().filter(|node| **node != me && voters.contains(&node.0) && near(&metrics, node.0)) {
+        // Whoever leaves goes, though the first of the others cannot lead.
+        self.hand_to(raft, group, if should_ids.contains(&me.0) { first.as_slice() } else { should }).await
+    }
+
+    /// Hands a group to the first of some other nodes that can lead it at once, and says which.
+    pub(crate) async fn hand_to<SM>(&self, raft: &Raft<Types, SM>, group: GroupId, nodes: &[NodeId]) -> Result<Option<NodeId>>
+    where
+        SM: RaftStateMachine<Types>,
+    {
+        let metrics = raft.metrics().borrow_watched().clone();
+        let votes = |node: NodeId| metrics.membership_config.voter_ids().any(|voter| voter == node.0);
+        for &to in nodes.iter().filter(|node| **node != self.node_id() && votes(**node) && near(&metrics, node.0)) {
             if self.may_lead(to).await && self.whole(group, &BTreeSet::from([to.0])).await.contains(&to.0) {
                 tracing::info!(%group, node = %to, "leadership is handed over");
-                return raft.trigger().transfer_leader(to.0).await.map_err(|e| failed("a change of leader", e.to_string()));
+                let failed = |why: String| Error::Stopped { what: format!("a change of leader of group {group}"), why };
+                return raft.trigger().transfer_leader(to.0).await.map(|()| Some(to)).map_err(|e| failed(e.to_string()));
             }
         }
-        Ok(())
+        Ok(None)
     }
 
     /// Whether the voters of a group answer, each with the replica that the membership names.

@@ -259,7 +259,7 @@ impl Cluster {
         replica.age_as_leader().is_some() || self.heard(replica.shard()).is_some_and(|heard| heard.has_caught_up(applied))
     }
 
-    /// Returns, with the reason, when the process must stop because its log could not be synced; pends for ever otherwise.
+    /// Returns, with the reason, when the process must stop because its log could not be synced, or its disk hangs; pends for ever otherwise.
     pub async fn stopped(&self) -> String {
         self.shared.health.wait_stopped().await
     }
@@ -310,9 +310,15 @@ impl Cluster {
         futures::future::join(join_all(shards), metadata).await;
     }
 
-    /// Whether this node is to lead nothing and to get no replicas: it has handed over what it led and is about to stop, or its disk is nearly full.
+    /// Whether this node is to lead nothing and to get no replicas: it has handed over what it led and is about to stop, or its disk is
+    /// nearly full or hangs.
     pub(crate) fn rests(&self) -> bool {
-        self.handed_over.lock().is_some_and(|at| at.elapsed() < RESTS_FOR) || !self.shared.room.is_ample()
+        self.handed_over.lock().is_some_and(|at| at.elapsed() < RESTS_FOR) || !self.shared.room.is_ample() || self.shared.watchdog.hangs()
+    }
+
+    /// Whether its disk takes no writes: what it leads is better led by any other.
+    pub(crate) fn gives_way(&self) -> bool {
+        self.shared.watchdog.hangs() || self.shared.room.check().is_err()
     }
 
     /// The groups that this node leads, as messages call them.

@@ -9,10 +9,9 @@ use futures::future::join_all;
 use model::{NodeId, ShardId};
 use tokio::time::Instant;
 
-use crate::Result;
 use crate::forward::Has;
 use crate::group::GroupId;
-use crate::members::{ASK_TIMEOUT, RESTS};
+use crate::members::{ASK_TIMEOUT, RESTS, STEP_TIMEOUT};
 use crate::metadata::State;
 use crate::metadata::command::Command;
 use crate::moves::MoveKind;
@@ -22,6 +21,7 @@ use crate::nodes::NodeState;
 use crate::options::GONE_AFTER;
 use crate::placement;
 use crate::turns::{ASKED_AT_ONCE, Turns};
+use crate::{Error, Result};
 
 /// How often it looks.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
@@ -60,7 +60,7 @@ struct Seen {
     reached: BTreeMap<NodeId, Instant>,
     /// The nodes that did not answer when they were asked last.
     silent: BTreeSet<NodeId>,
-    /// Those that said then that their disk is nearly full, or that they are about to stop.
+    /// Those that said then that their disk is nearly full or hangs, or that they are about to stop.
     resting: BTreeSet<NodeId>,
     /// The shards on their way.
     moving: BTreeMap<ShardId, Moving>,
@@ -137,8 +137,11 @@ impl Cluster {
             let mut may_hold = roll.may_hold.clone();
             may_hold.sort_by_key(|node| seen.resting.contains(node));
             let should = placement::metadata_voters(&state.nodes, &voters, &may_hold);
-            let lead = if self.shared.room.check().is_err() { should.as_slice() } else { &[] };
-            self.step(&own.raft, GroupId::Metadata, &should, lead, &state).await?;
+            if self.gives_way() && self.hand_to(&own.raft, GroupId::Metadata, &should).await?.is_some() {
+                return Ok(());
+            }
+            let step = tokio::time::timeout(STEP_TIMEOUT, self.step(&own.raft, GroupId::Metadata, &should, None, &state));
+            step.await.unwrap_or_else(|_| Err(Error::NoMetadataLeader { why: "a change of its members takes long".to_owned() }))?;
         }
         let Some(under_way) = self.look_at_moves(&state, seen, &roll).await? else { return Ok(()) };
         self.begin_next_move(&state, seen, &roll, under_way).await

@@ -193,9 +193,11 @@ impl Node {
         }
     }
 
-    /// Leaves without a word: after a failed sync nothing may be written any more.
+    /// Leaves without a word: after a failed sync nothing may be written any more. For a process that ends right away.
     pub fn abandon(self) {
         self.doors.abort();
+        // Its end would wait for flushes, and they for a disk that hangs.
+        std::mem::forget(self);
     }
 }
 

@@ -15,6 +15,7 @@ use std::time::Duration;
 use model::ErrorKind;
 use parking_lot::Mutex;
 use storage::compaction::MergeRoom;
+use storage::disk::WatchedDisk;
 use storage::wal::Syncer;
 use tokio::runtime::Handle;
 
@@ -38,6 +39,7 @@ use crate::residents::{self, Residents};
 use crate::room::Room;
 use crate::switchboard::Switchboard;
 use crate::upkeep::Permits;
+use crate::watchdog::Watchdog;
 use crate::{dead_leaders, members, places, split};
 
 /// Free bytes below which no write is let in.
@@ -82,8 +84,12 @@ impl Drop for Abandoned {
     }
 }
 
-async fn open(options: ClusterOptions, runtimes: Runtimes) -> Result<Arc<Cluster>> {
+async fn open(mut options: ClusterOptions, runtimes: Runtimes) -> Result<Arc<Cluster>> {
     let runtime = runtimes.groups.clone();
+    let watched = options.peers.as_ref().map(|_| Arc::new(WatchedDisk::new(options.disk.clone())));
+    if let Some(watched) = &watched {
+        options.disk = watched.clone();
+    }
     let disk = options.disk.clone();
     let mut chance = Chance::new(options.seed);
     disk.create_dir_all(&options.data_dir).map_err(|e| storage::Error::io("create", options.data_dir.clone(), e))?;
@@ -112,12 +118,18 @@ async fn open(options: ClusterOptions, runtimes: Runtimes) -> Result<Arc<Cluster
     let syncer = Syncer::start();
     let metrics = Metrics::new(syncer.metrics().clone());
     let cluster_id = switchboard.as_ref().map_or(identity.cluster, |s| s.introduction.cluster()).expect("it belongs to a cluster now");
+    let health = Arc::new(Health::new());
+    let watchdog = Watchdog::new(options.data_dir.clone(), health.clone(), metrics.sync_waited_seconds.clone());
+    if let Some(watched) = watched {
+        watchdog.watch(watched).map_err(|e| storage::Error::io("start the threads for", &options.data_dir, e))?;
+    }
     let shared = Arc::new(Shared {
         room,
         merge_room: MergeRoom::new(RESERVE_BYTES),
         memtables: Memtables::new(options.memtable_bytes, options.flush_bytes as u64, metrics.memtable_bytes.clone()),
         permits: Arc::new(Permits::new(cores())),
-        health: Arc::new(Health::new()),
+        health,
+        watchdog,
         syncer,
         metrics,
         me,

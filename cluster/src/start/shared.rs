@@ -24,6 +24,7 @@ use crate::room::Room;
 use crate::state_file::shard_of;
 use crate::switchboard::Switchboard;
 use crate::upkeep::Permits;
+use crate::watchdog::Watchdog;
 use crate::{Result, departed};
 
 /// What all groups of the node share.
@@ -35,6 +36,7 @@ pub(crate) struct Shared {
     /// `None`: a node that is alone.
     pub(crate) switchboard: Option<Arc<Switchboard>>,
     pub(crate) room: Arc<Room>,
+    pub(crate) watchdog: Arc<Watchdog>,
     pub(crate) merge_room: MergeRoom,
     pub(crate) memtables: Arc<Memtables>,
     pub(crate) permits: Arc<Permits>,

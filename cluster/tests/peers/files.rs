@@ -114,8 +114,11 @@ async fn a_leader_that_lacks_files_gives_way_to_a_member_that_has_them() {
     place([lacks, other, first]).await;
     let applied = |i: usize| world.node(i).shard_status()[0].applied;
     wait("it has applied all", || async { (applied(lacks) == applied(first)).then_some(()) }).await;
-    world.node(first).hand_over().await;
-    wait("another to lead", || async { (world.leader(SHARD).await == other).then_some(()) }).await;
+    wait("another to lead", || async {
+        world.node(first).hand_over().await;
+        (world.leader(SHARD).await == other).then_some(())
+    })
+    .await;
 }
 
 /// Its disk hangs, say: it answers no entry, and its connections stay.

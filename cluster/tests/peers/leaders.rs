@@ -220,6 +220,35 @@ async fn a_follower_whose_disk_is_full_waits_and_goes_on_when_there_is_room() {
     has_all(world.node(full), &table, &rows).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_whose_disk_hangs_gives_way_and_leads_again_when_the_disk_goes_on() {
+    /// A node does not end while it hangs, and neither would a test that has failed.
+    struct Hanging(Arc<AtomicBool>);
+    impl Drop for Hanging {
+        fn drop(&mut self) {
+            self.0.store(false, Relaxed);
+        }
+    }
+    let mut world = World::new(&["storage", "storage", "storage"], 1);
+    world.start(&[0, 1, 2], Some(3)).await;
+    let (table, mut rows, shard) = (world.table().await, Rows::new(), ShardId(0));
+    write(world.node(0), &table, 0, 0..40, &mut rows).await;
+    let first = (0..3).find(|&i| world.node(i).node_id() == world.node(i).replicas(shard)[0]).unwrap();
+    let (node, other) = (world.node(first).clone(), world.node((first + 1) % 3));
+    let is_led_by_first = async || world.leader(shard).await == first;
+    wait("the first to lead", || async { is_led_by_first().await.then_some(()) }).await;
+    let hanging = Hanging(world.hosts[first].hangs.clone());
+    hanging.0.store(true, Relaxed);
+    let flush = tokio::spawn(async move { node.flush(None).await });
+    wait("another to lead", || async { (!is_led_by_first().await).then_some(()) }).await;
+    write(other, &table, 1, 0..40, &mut rows).await;
+    other.flush(None).await.unwrap();
+    drop(hanging);
+    flush.await.unwrap().unwrap();
+    wait("the first to lead again", || async { is_led_by_first().await.then_some(()) }).await;
+    assert_eq!(world.rows(&table).await, rows);
+}
+
 /// Its connections stay, and the first storage node that it would ask answers nothing.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_without_a_member_gets_past_a_storage_node_that_hangs() {

@@ -46,6 +46,8 @@ struct Host {
     name: String,
     roles: Roles,
     disk: FaultyDisk,
+    /// As of [`SlowDisk`].
+    hangs: Arc<AtomicBool>,
     listener: std::net::TcpListener,
     address: String,
     starts: u64,
@@ -119,6 +121,7 @@ impl World {
                 name: format!("n{}", i + 1),
                 roles: roles.parse().unwrap(),
                 disk: FaultyDisk::new(i as u64 + 1),
+                hangs: Arc::default(),
                 address: listener.local_addr().unwrap().to_string(),
                 listener,
                 starts: 0,
@@ -146,7 +149,8 @@ impl World {
 
     fn options(&self, i: usize, expect: Option<u32>) -> ClusterOptions {
         let host = &self.hosts[i];
-        let disk = SlowDisk { disk: host.disk.clone(), opening_held: self.opening_held.clone(), lookers: self.lookers.clone() };
+        let (opening_held, lookers) = (self.opening_held.clone(), self.lookers.clone());
+        let disk = SlowDisk { disk: host.disk.clone(), opening_held, hangs: host.hangs.clone(), lookers };
         ClusterOptions {
             node: host.name.clone(),
             data_dir: PathBuf::from("/data"),

@@ -1,4 +1,4 @@
-//! A disk on which a node takes as long to open its replicas as a test wants, and that tells which threads wait for it.
+//! A disk on which a node takes as long to open its replicas and to sync a file as a test wants, and that tells which threads wait for it.
 
 use std::collections::HashMap;
 use std::io;
@@ -17,14 +17,46 @@ pub(super) type Lookers = Arc<Mutex<HashMap<PathBuf, ThreadId>>>;
 pub(super) struct SlowDisk {
     pub(super) disk: FaultyDisk,
     pub(super) opening_held: Arc<AtomicBool>,
+    /// Whether syncs of Parquet files hang.
+    pub(super) hangs: Arc<AtomicBool>,
     pub(super) lookers: Lookers,
+}
+
+/// Returns when a test lets go.
+fn wait_while(held: &AtomicBool) {
+    while held.load(Relaxed) {
+        std::thread::sleep(Duration::from_millis(1));
+    }
+}
+
+#[derive(Debug)]
+struct SlowFile {
+    file: Box<dyn WriteFile>,
+    hangs: Arc<AtomicBool>,
+}
+
+impl io::Write for SlowFile {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.file.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.file.flush()
+    }
+}
+
+impl WriteFile for SlowFile {
+    fn sync(&mut self) -> io::Result<()> {
+        wait_while(&self.hangs);
+        self.file.sync()
+    }
 }
 
 impl Disk for SlowDisk {
     /// A replica's number is what a node reads first of it, on a thread that may wait.
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
-        while path.ends_with("replica") && self.opening_held.load(Relaxed) {
-            std::thread::sleep(Duration::from_millis(1));
+        if path.ends_with("replica") {
+            wait_while(&self.opening_held);
         }
         self.disk.read(path)
     }
@@ -43,7 +75,9 @@ impl Disk for SlowDisk {
     }
 
     fn create(&self, path: &Path) -> io::Result<Box<dyn WriteFile>> {
-        self.disk.create(path)
+        let file = self.disk.create(path)?;
+        let is_parquet = path.to_string_lossy().contains("parquet");
+        Ok(if is_parquet { Box::new(SlowFile { file, hangs: self.hangs.clone() }) } else { file })
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {

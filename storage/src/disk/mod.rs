@@ -5,6 +5,7 @@
 mod faulty;
 mod log_file;
 mod real;
+mod watched;
 
 use std::fmt::Debug;
 use std::io;
@@ -13,6 +14,7 @@ use std::sync::Arc;
 
 pub use faulty::FaultyDisk;
 pub use real::{DirLock, RealDisk};
+pub use watched::WatchedDisk;
 
 /// A file system, or something that behaves like one on a bad day.
 pub trait Disk: Debug + Send + Sync {
