@@ -79,7 +79,7 @@ impl Cluster {
     async fn look_after_shards(&self, seen: &mut Seen) {
         let state = self.metadata.state().clone();
         seen.looks += 1;
-        // Another's disk may have room. All are asked at once: one that is silent would hold up each shard.
+        // All are asked at once: one that is silent would hold up each shard.
         let gives_way = self.gives_way();
         let others = if gives_way { self.who_may_lead().await } else { BTreeSet::new() };
         for slot in self.residents.all() {

@@ -316,9 +316,10 @@ impl Cluster {
         self.handed_over.lock().is_some_and(|at| at.elapsed() < RESTS_FOR) || !self.shared.room.is_ample() || self.shared.watchdog.hangs()
     }
 
-    /// Whether its disk takes no writes: what it leads is better led by any other.
+    /// Whether what it leads is better led by any other: its disk takes no writes, or it reaches its followers and nobody reaches it.
     pub(crate) fn gives_way(&self) -> bool {
-        self.shared.watchdog.hangs() || self.shared.room.check().is_err()
+        let is_out_of_reach = self.shared.options.peers.as_ref().is_some_and(|with| with.door.is_out_of_reach());
+        is_out_of_reach || self.shared.watchdog.hangs() || self.shared.room.check().is_err()
     }
 
     /// The groups that this node leads, as messages call them.

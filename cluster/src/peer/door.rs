@@ -43,6 +43,8 @@ use crate::{Error, Result, trace};
 const MAX_BODY_BYTES: usize = 256 << 20;
 /// Between two words about those who do not know the secret.
 const TELL_AGAIN: Duration = Duration::from_secs(60);
+/// A door that nobody comes to for so long cannot be reached.
+const OUT_OF_REACH_AFTER: Duration = Duration::from_secs(5);
 
 /// Who asks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,6 +59,18 @@ pub struct PeerDoor {
     switchboard: OnceLock<Arc<Switchboard>>,
     /// When the log was last told of somebody who does not know the secret.
     told: Mutex<Option<Instant>>,
+    /// How many connections lead here, and when the last one has ended.
+    connections: Mutex<(usize, Instant)>,
+}
+
+/// A connection to a door, which counts until this is dropped.
+pub(super) struct Connection(Arc<PeerDoor>);
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        let mut connections = self.0.connections.lock();
+        *connections = (connections.0 - 1, Instant::now());
+    }
 }
 
 impl fmt::Debug for PeerDoor {
@@ -68,7 +82,18 @@ impl fmt::Debug for PeerDoor {
 impl PeerDoor {
     /// A door that knows the secret but answers nothing yet.
     pub fn new(security: PeerSecurity) -> Arc<PeerDoor> {
-        Arc::new(PeerDoor { security, switchboard: OnceLock::new(), told: Mutex::default() })
+        Arc::new(PeerDoor { security, switchboard: OnceLock::new(), told: Mutex::default(), connections: Mutex::new((0, Instant::now())) })
+    }
+
+    pub(super) fn note_connection(self: &Arc<PeerDoor>) -> Connection {
+        self.connections.lock().0 += 1;
+        Connection(self.clone())
+    }
+
+    /// Whether nobody has been connected for a while. Whoever follows this node keeps a connection (`dead_leaders.rs`), if he can.
+    pub(crate) fn is_out_of_reach(&self) -> bool {
+        let (connections, since) = *self.connections.lock();
+        connections == 0 && since.elapsed() >= OUT_OF_REACH_AFTER
     }
 
     pub(crate) fn security(&self) -> &PeerSecurity {

@@ -67,6 +67,7 @@ pub async fn serve<F, Fut>(
                 let (answer, tls, mut closed) = (answer.clone(), tls.clone(), closed.clone());
                 let is_peer = Arc::new(AtomicBool::new(false));
                 let caller = Caller { door: door.clone(), is_peer: is_peer.clone() };
+                let counted = door.note_connection();
                 let task = tokio::spawn(async move {
                     let served = tokio::select! {
                         _ = closed.wait_for(|closed| *closed) => Ok(()),
@@ -75,7 +76,7 @@ pub async fn serve<F, Fut>(
                     if let Err(error) = served {
                         tracing::debug!(%peer, %error, "a peer's connection broke");
                     }
-                    drop(place);
+                    drop((place, counted));
                 });
                 strangers.take_in(is_peer, task.abort_handle());
             }

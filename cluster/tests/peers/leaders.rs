@@ -249,6 +249,21 @@ async fn a_leader_whose_disk_hangs_gives_way_and_leads_again_when_the_disk_goes_
     assert_eq!(world.rows(&table).await, rows);
 }
 
+/// A firewall lets nothing in. Its own connections go on, and with them its heartbeats.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_that_nobody_can_connect_to_gives_way() {
+    let mut world = World::new(&["storage", "storage", "storage"], 1);
+    world.start(&[0, 1, 2], Some(3)).await;
+    let (table, mut rows, shard) = (world.table().await, Rows::new(), ShardId(0));
+    let shut = world.leader(shard).await;
+    world.hosts[shut].running.as_ref().unwrap().closing.send(true).unwrap();
+    let (shut_id, other) = (world.node(shut).node_id(), world.node((shut + 1) % 3));
+    wait("another to lead", || async { other.leader(shard).filter(|leader| *leader != shut_id) }).await;
+    wait("a decision", || async { other.create_database("another", None, None).await.ok() }).await;
+    write(other, &table, 0, 0..40, &mut rows).await;
+    has_all(other, &table, &rows).await;
+}
+
 /// Its connections stay, and the first storage node that it would ask answers nothing.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_without_a_member_gets_past_a_storage_node_that_hangs() {
