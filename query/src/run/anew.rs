@@ -118,7 +118,10 @@ impl Question {
             Error::Elsewhere { shard, .. } | Error::Cluster(cluster::Error::NotHere { shard, .. } | cluster::Error::NoLeader { shard }) => {
                 match self.options.partial {
                     // It may have moved just now. If it has not, its leader has lost its majority.
-                    Partial::Allow => failed.count == 0 || avoid.shards.insert(*shard),
+                    Partial::Allow => {
+                        cluster.led_by(*shard, None);
+                        failed.count == 0 || avoid.shards.insert(*shard)
+                    }
                     Partial::Refuse => {
                         if failed.count > 0 {
                             tokio::time::sleep((LOOK_AGAIN * (1 << (failed.count - 1).min(8))).min(LOOK_AGAIN_MAX)).await;
@@ -137,16 +140,17 @@ impl Question {
                 }
                 None => false,
             },
-            // Any other replica will do.
-            Error::Lost { node: Some(node), .. } if self.options.consistency == Consistency::Stale => avoid.nodes.insert(*node),
-            Error::Lost { node: Some(node), .. } => match self.options.partial {
-                Partial::Allow => avoid.nodes.insert(*node),
-                Partial::Refuse => {
-                    let placement = scope.placement();
-                    let shards = placement.nodes().iter().filter(|(_, n)| *n == node).map(|(shard, _)| *shard).collect();
-                    self.wait_for_leaders(&shards, Some(*node), failed.patience(scope)).await
+            Error::Lost { node: Some(node), .. } => {
+                let shards: BTreeSet<ShardId> =
+                    scope.placement().nodes().iter().filter(|(_, n)| *n == node).map(|(shard, _)| *shard).collect();
+                // Any other replica will do, or none.
+                if self.options.consistency == Consistency::Stale || self.options.partial == Partial::Allow {
+                    // Who leads them is asked anew: nothing else would ever tell this node.
+                    shards.iter().for_each(|shard| cluster.led_by(*shard, None));
+                    return Ok(avoid.nodes.insert(*node));
                 }
-            },
+                self.wait_for_leaders(&shards, Some(*node), failed.patience(scope)).await
+            }
             Error::Lost { node: None, .. } => true,
             _ => false,
         })

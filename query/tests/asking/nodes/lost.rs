@@ -191,6 +191,24 @@ async fn a_shard_that_is_gone_is_named_or_left_out_as_asked_and_never_missed() {
     fleet.end().await;
 }
 
+/// The node that is asked has no replica, and nothing but such queries reaches it.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_shard_that_was_left_out_is_there_again_once_another_leads_it() {
+    let mut fleet = Fleet::start(&["storage", "storage", "storage", "query"], 3, 3).await;
+    fleet.node(3).write(&phones()).await;
+    let allow = RunOptions { partial: Partial::Allow, ..RunOptions::default() };
+    let is_whole = async |fleet: &Fleet| {
+        fleet.node(3).csv("SELECT count(*) AS n FROM phone", allow.clone()).await.is_ok_and(|answer| answer == "n\n600\n")
+    };
+    let first = fleet.place(fleet.node(3).cluster.find_leader(ShardId(0)).await.unwrap());
+    fleet.node(first).cluster.hand_over().await;
+    fleet.until("a whole answer after a change of leader", || is_whole(&fleet)).await;
+    let second = fleet.place(fleet.node(3).cluster.find_leader(ShardId(0)).await.unwrap());
+    fleet.kill(second).await;
+    fleet.until("a whole answer after a leader's end", || is_whole(&fleet)).await;
+    fleet.end().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_shard_whose_rows_are_damaged_is_named_or_left_out_as_asked() {
     let (alone, fleet) = (Node::start().await, Fleet::start(&["storage", "storage", "query"], 3, 1).await);
