@@ -123,7 +123,8 @@ impl<F: FnOnce() -> End + Send + 'static> Sending<F> {
         let task = Task(on.spawn(async move {
             while self.last.is_none() {
                 let bytes = self.step().await;
-                if frames.send(Frame::data(bytes)).await.is_err() {
+                // h2 ends a connection at its 101st empty frame.
+                if !bytes.is_empty() && frames.send(Frame::data(bytes)).await.is_err() {
                     return;
                 }
             }

@@ -99,7 +99,7 @@ async fn write(mut answer: Answer, mut encoder: Box<dyn Encoder>, pieces: mpsc::
             _ = overdue(&scope.stop, &mut killed) => false,
         }
     };
-    let mut waiting = Vec::new();
+    let (mut waiting, mut has_begun) = (Vec::new(), false);
     let last = 'rows: loop {
         let batch = match answer.next().await {
             Some(Ok(batch)) => batch,
@@ -107,7 +107,8 @@ async fn write(mut answer: Answer, mut encoder: Box<dyn Encoder>, pieces: mpsc::
             None => match encoder.finish() {
                 Ok(bytes) => {
                     waiting.extend(bytes);
-                    if !send(Piece::Bytes(waiting)).await {
+                    // h2 ends a connection at its 101st empty frame.
+                    if !(has_begun && waiting.is_empty() || send(Piece::Bytes(waiting)).await) {
                         return;
                     }
                     break Piece::End(answer.summary());
@@ -120,6 +121,7 @@ async fn write(mut answer: Answer, mut encoder: Box<dyn Encoder>, pieces: mpsc::
                 Ok(bytes) => waiting.extend(bytes),
                 Err(e) => break 'rows Piece::Failed(e),
             }
+            has_begun |= waiting.len() >= PIECE_BYTES;
             if waiting.len() >= PIECE_BYTES && !send(Piece::Bytes(std::mem::take(&mut waiting))).await {
                 return;
             }
