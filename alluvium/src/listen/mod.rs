@@ -128,6 +128,8 @@ pub async fn serve(listener: TcpListener, doors: Doors, limits: Limits, mut clos
         .http2()
         .timer(TokioTimer::new())
         .max_concurrent_streams(HTTP2_STREAMS)
+        // A proxy may give up all that it has asked while this node pauses.
+        .max_pending_accept_reset_streams(HTTP2_STREAMS as usize)
         .max_send_buf_size(HTTP2_SEND_BYTES)
         .max_header_list_size(HTTP2_HEAD_BYTES)
         .keep_alive_interval(HTTP2_PING);
