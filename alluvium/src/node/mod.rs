@@ -186,6 +186,8 @@ impl Node {
             tracing::warn!("not all of the node could be closed in time: the next start reads the log again");
             // Its threads may write files for long, and dropping it waits for them: they end with the process, and the lock with them.
             std::mem::forget((self.cluster, self._lock));
+            // node.json stays, as after a kill: the disk may hang.
+            return;
         }
         drop(self.peers);
         if let Err(error) = std::fs::remove_file(&self.node_file) {
