@@ -15,7 +15,7 @@ impl Health {
         Health { why: watch::Sender::new(None) }
     }
 
-    /// A log could not be synced: what is on disk is unknown, so the process must not go on.
+    /// The process must not go on: a log could not be synced, say, and what is on disk is unknown.
     pub(crate) fn stop(&self, why: String) {
         self.why.send_if_modified(|now| {
             let first = now.is_none();

@@ -27,7 +27,7 @@ use crate::peer::Lane;
 use crate::recover::is_superseded;
 use crate::replica::Replica;
 use crate::split::must_stay;
-use crate::{Error, Result};
+use crate::{Error, Result, placement};
 
 /// How often a leader looks.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
@@ -79,6 +79,8 @@ impl Cluster {
     async fn look_after_shards(&self, seen: &mut Seen) {
         let state = self.metadata.state().clone();
         seen.looks += 1;
+        let storage = state.nodes.keys().filter(|node| !placement::leaves(&state.nodes, node)).count();
+        self.shared.watchdog.note_dispensable(storage.min(state.replication as usize) >= 3);
         // All are asked at once: one that is silent would hold up each shard.
         let gives_way = self.gives_way();
         let others = if gives_way { self.who_may_lead().await } else { BTreeSet::new() };

@@ -26,7 +26,7 @@ pub struct Metrics {
     pub(crate) damaged_files: Gauge,
     pub(crate) repaired_files: Counter,
     pub(crate) scrubbed_bytes: Counter,
-    pub(crate) sync_waited_seconds: Gauge,
+    pub(crate) disk_waited_seconds: Gauge,
     logs: storage::wal::Metrics,
 }
 
@@ -53,7 +53,7 @@ impl Metrics {
             damaged_files: Gauge::default(),
             repaired_files: Counter::default(),
             scrubbed_bytes: Counter::default(),
-            sync_waited_seconds: Gauge::default(),
+            disk_waited_seconds: Gauge::default(),
             logs,
         }
     }
@@ -89,7 +89,7 @@ impl Metrics {
             self.repaired_files.clone(),
         );
         r.register("alluvium_scrubbed_bytes", "Bytes of files that were read only to find damage", self.scrubbed_bytes.clone());
-        let help = "How long the oldest sync under way has taken, on a node with peers";
-        r.register_with_unit("alluvium_sync_waited", help, Unit::Seconds, self.sync_waited_seconds.clone());
+        let help = "How long the oldest write or sync under way has taken, on a node with peers";
+        r.register_with_unit("alluvium_disk_waited", help, Unit::Seconds, self.disk_waited_seconds.clone());
     }
 }

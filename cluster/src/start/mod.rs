@@ -119,7 +119,7 @@ async fn open(mut options: ClusterOptions, runtimes: Runtimes) -> Result<Arc<Clu
     let metrics = Metrics::new(syncer.metrics().clone());
     let cluster_id = switchboard.as_ref().map_or(identity.cluster, |s| s.introduction.cluster()).expect("it belongs to a cluster now");
     let health = Arc::new(Health::new());
-    let watchdog = Watchdog::new(options.data_dir.clone(), health.clone(), metrics.sync_waited_seconds.clone());
+    let watchdog = Watchdog::new(options.data_dir.clone(), health.clone(), metrics.disk_waited_seconds.clone());
     if let Some(watched) = watched {
         watchdog.watch(watched).map_err(|e| storage::Error::io("start the threads for", &options.data_dir, e))?;
     }

@@ -1,7 +1,7 @@
-//! A disk that tells for how long it has owed an answer to a sync: one that hangs gives no error.
+//! A disk that tells for how long it has owed an answer: one that hangs gives no error.
 //!
-//! It keeps no time of its own. Whoever watches it counts the ticks, so a process that was paused has not waited meanwhile. Only syncs are
-//! watched, as whatever is written ends in one.
+//! It keeps no time of its own. Whoever watches it counts the ticks, so a process that was paused has not waited meanwhile. What is
+//! watched is what a log or a file needs to be written: making it, writing to it, syncing and renaming it.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,19 +12,19 @@ use parking_lot::Mutex;
 
 use super::{Disk, Folder, ReadAt, Segment, WriteFile};
 
-/// Another disk, whose syncs are watched.
+/// Another disk, that is watched.
 #[derive(Debug)]
 pub struct WatchedDisk(Watched<Arc<dyn Disk>>);
 
-/// Something of a disk, and where its syncs are noted.
+/// Something of a disk, and where calls of it are noted.
 #[derive(Debug)]
 struct Watched<T> {
     inner: T,
-    syncs: Arc<Syncs>,
+    calls: Arc<Calls>,
 }
 
 #[derive(Debug, Default)]
-struct Syncs(Mutex<UnderWay>);
+struct Calls(Mutex<UnderWay>);
 
 #[derive(Debug, Default)]
 struct UnderWay {
@@ -33,15 +33,15 @@ struct UnderWay {
     since: BTreeMap<u64, usize>,
 }
 
-impl Syncs {
-    fn watch<T>(&self, sync: impl FnOnce() -> T) -> T {
+impl Calls {
+    fn watch<T>(&self, call: impl FnOnce() -> T) -> T {
         let begun = {
             let mut under_way = self.0.lock();
             let now = under_way.ticks;
             *under_way.since.entry(now).or_default() += 1;
             now
         };
-        let answer = sync();
+        let answer = call();
         *self.0.lock().since.get_mut(&begun).expect("only what has ended is forgotten") -= 1;
         answer
     }
@@ -50,20 +50,20 @@ impl Syncs {
 impl WatchedDisk {
     /// Nothing is under way yet.
     pub fn new(disk: Arc<dyn Disk>) -> WatchedDisk {
-        WatchedDisk(Watched { inner: disk, syncs: Arc::default() })
+        WatchedDisk(Watched { inner: disk, calls: Arc::default() })
     }
 
-    /// One more tick has passed; gives how many whole ones the oldest sync that is under way has taken.
+    /// One more tick has passed; gives how many whole ones the oldest call that is under way has taken.
     pub fn tick(&self) -> u64 {
-        let mut under_way = self.0.syncs.0.lock();
-        under_way.since.retain(|_, syncs| *syncs > 0);
+        let mut under_way = self.0.calls.0.lock();
+        under_way.since.retain(|_, calls| *calls > 0);
         let waited = under_way.since.first_key_value().map_or(0, |(begun, _)| under_way.ticks - begun);
         under_way.ticks += 1;
         waited
     }
 
     fn watched<T>(&self, inner: T) -> Watched<T> {
-        Watched { inner, syncs: self.0.syncs.clone() }
+        Watched { inner, calls: self.0.calls.clone() }
     }
 }
 
@@ -85,11 +85,11 @@ impl Disk for WatchedDisk {
     }
 
     fn create(&self, path: &Path) -> io::Result<Box<dyn WriteFile>> {
-        Ok(Box::new(self.watched(self.0.inner.create(path)?)))
+        Ok(Box::new(self.watched(self.0.calls.watch(|| self.0.inner.create(path))?)))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.0.inner.rename(from, to)
+        self.0.calls.watch(|| self.0.inner.rename(from, to))
     }
 
     fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -117,7 +117,7 @@ impl Disk for WatchedDisk {
     }
 
     fn segment(&self, path: &Path, len: u64) -> io::Result<Arc<dyn Segment>> {
-        Ok(Arc::new(self.watched(self.0.syncs.watch(|| self.0.inner.segment(path, len))?)))
+        Ok(Arc::new(self.watched(self.0.calls.watch(|| self.0.inner.segment(path, len))?)))
     }
 
     fn nonce(&self) -> io::Result<u64> {
@@ -127,13 +127,13 @@ impl Disk for WatchedDisk {
 
 impl Folder for Watched<Box<dyn Folder>> {
     fn sync(&self) -> io::Result<()> {
-        self.syncs.watch(|| self.inner.sync())
+        self.calls.watch(|| self.inner.sync())
     }
 }
 
 impl io::Write for Watched<Box<dyn WriteFile>> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.inner.write(bytes)
+        self.calls.watch(|| self.inner.write(bytes))
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -143,7 +143,7 @@ impl io::Write for Watched<Box<dyn WriteFile>> {
 
 impl WriteFile for Watched<Box<dyn WriteFile>> {
     fn sync(&mut self) -> io::Result<()> {
-        self.syncs.watch(|| self.inner.sync())
+        self.calls.watch(|| self.inner.sync())
     }
 }
 
@@ -153,11 +153,11 @@ impl Segment for Watched<Arc<dyn Segment>> {
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        self.inner.write_at(offset, bytes)
+        self.calls.watch(|| self.inner.write_at(offset, bytes))
     }
 
     fn sync(&self, offset: u64, len: u64) -> io::Result<()> {
-        self.syncs.watch(|| self.inner.sync(offset, len))
+        self.calls.watch(|| self.inner.sync(offset, len))
     }
 
     fn read(&self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
@@ -171,13 +171,13 @@ mod tests {
     use crate::disk::FaultyDisk;
 
     #[test]
-    fn the_oldest_sync_that_is_under_way_tells_how_long_the_disk_has_hung() {
+    fn the_oldest_call_that_is_under_way_tells_how_long_the_disk_has_hung() {
         let disk = WatchedDisk::new(Arc::new(FaultyDisk::new(1)));
-        let syncs = &disk.0.syncs;
+        let calls = &disk.0.calls;
         assert_eq!([disk.tick(), disk.tick()], [0, 0]);
-        syncs.watch(|| {
+        calls.watch(|| {
             assert_eq!([disk.tick(), disk.tick()], [0, 1]);
-            assert_eq!(syncs.watch(|| disk.tick()), 2, "others come and go");
+            assert_eq!(calls.watch(|| disk.tick()), 2, "others come and go");
             assert_eq!(disk.tick(), 3);
         });
         assert_eq!(disk.tick(), 0);
