@@ -3,7 +3,8 @@
 //! Whoever leads a group does this for it, one step at a time, and looks again: a step that fails is not undone, the next
 //! look finds what is left to do. A leader that should not lead hands over to the one that should, once that one has the
 //! whole log and all files, and unless it has itself handed over what it led, to be stopped. Nobody goes before a majority of
-//! those that stay have all files. Where members should be is decided elsewhere (`places.rs`).
+//! those that stay have all files. A leader that cannot do its work gives way to any member that can. Where members should be is decided
+//! elsewhere (`places.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Weak;
@@ -25,7 +26,7 @@ use crate::node::Cluster;
 use crate::nodes::{NodeInfo, NodeState};
 use crate::peer::Lane;
 use crate::recover::is_superseded;
-use crate::replica::Replica;
+use crate::replica::{CUT_OFF_AFTER, Replica};
 use crate::split::must_stay;
 use crate::{Error, Result, placement};
 
@@ -104,7 +105,7 @@ impl Cluster {
             let (raft, group) = (replica.raft(), GroupId::Shard(shard));
             let step = async {
                 // One that lacks files can flush nothing until it has fetched them.
-                if (gives_way || replica.store().stats().behind > 0) && !replica.is_cut_off() {
+                if gives_way || replica.store().stats().behind > 0 {
                     let able: Vec<NodeId> = placement.replicas.iter().copied().filter(|node| !gives_way || others.contains(node)).collect();
                     if self.hand_to(raft, group, &able).await?.is_some() {
                         return Ok(());
@@ -117,6 +118,7 @@ impl Cluster {
                 let first = placement.replicas.first().filter(|first| since.elapsed() >= seen.handed.settled(shard, **first));
                 if let Some(to) = self.step(raft, group, &placement.replicas, first.copied(), &state).await? {
                     seen.handed.note_handed(shard, to);
+                    seen.leads.remove(&shard);
                 }
                 Ok(())
             };
@@ -241,15 +243,31 @@ impl Cluster {
         SM: RaftStateMachine<Types>,
     {
         let metrics = raft.metrics().borrow_watched().clone();
+        // It may have handed over already, and not have heard of its successor.
+        if metrics.last_quorum_acked.is_none_or(|at| openraft::Instant::elapsed(&at.into_inner()) > CUT_OFF_AFTER) {
+            return Ok(None);
+        }
         let votes = |node: NodeId| metrics.membership_config.voter_ids().any(|voter| voter == node.0);
         for &to in nodes.iter().filter(|node| **node != self.node_id() && votes(**node) && near(&metrics, node.0)) {
             if self.may_lead(to).await && self.whole(group, &BTreeSet::from([to.0])).await.contains(&to.0) {
+                // A leader that has handed over leads no more, whether another is elected or not.
+                if self.cannot_vote() && !self.others_can_elect(metrics.membership_config.membership()).await {
+                    break;
+                }
                 tracing::info!(%group, node = %to, "leadership is handed over");
                 let failed = |why: String| Error::Stopped { what: format!("a change of leader of group {group}"), why };
                 return raft.trigger().transfer_leader(to.0).await.map(|()| Some(to)).map_err(|e| failed(e.to_string()));
             }
         }
         Ok(None)
+    }
+
+    /// Whether the other voters of a group that answer are a majority.
+    async fn others_can_elect(&self, membership: &Membership) -> bool {
+        let others = membership.voter_ids().filter(|id| *id != self.node_id().0);
+        let asked = others.map(|id| async move { self.in_reach(NodeId(id)).await.then_some(id) });
+        let there: BTreeSet<u64> = futures::future::join_all(asked).await.into_iter().flatten().collect();
+        membership.get_joint_config().iter().all(|voters| voters.intersection(&there).count() > voters.len() / 2)
     }
 
     /// Whether the voters of a group answer, each with the replica that the membership names.

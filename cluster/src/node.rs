@@ -316,10 +316,14 @@ impl Cluster {
         self.handed_over.lock().is_some_and(|at| at.elapsed() < RESTS_FOR) || !self.shared.room.is_ample() || self.shared.watchdog.hangs()
     }
 
-    /// Whether what it leads is better led by any other: its disk takes no writes, or it reaches its followers and nobody reaches it.
+    /// Whether what it leads is better led by any other.
     pub(crate) fn gives_way(&self) -> bool {
-        let is_out_of_reach = self.shared.options.peers.as_ref().is_some_and(|with| with.door.is_out_of_reach());
-        is_out_of_reach || self.shared.watchdog.hangs() || self.shared.room.check().is_err()
+        self.cannot_vote() || self.shared.room.check().is_err()
+    }
+
+    /// Whether nobody reaches it, though it may reach its followers, or its disk hangs.
+    pub(crate) fn cannot_vote(&self) -> bool {
+        self.shared.options.peers.as_ref().is_some_and(|with| with.door.is_out_of_reach()) || self.shared.watchdog.hangs()
     }
 
     /// The groups that this node leads, as messages call them.

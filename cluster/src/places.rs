@@ -131,15 +131,18 @@ impl Cluster {
     /// What the leader of the metadata group decides about nodes and places.
     async fn look_after_metadata(&self, seen: &mut Seen) -> Result<()> {
         let state = self.metadata.state().clone();
+        if let Some(own) = self.metadata.own().filter(|_| self.gives_way()) {
+            let stay: Vec<NodeId> = own.raft.voter_ids().map(NodeId).filter(|node| !placement::leaves(&state.nodes, node)).collect();
+            if self.hand_to(&own.raft, GroupId::Metadata, &stay).await?.is_some() {
+                return Ok(());
+            }
+        }
         let Some(roll) = self.call_the_roll(&state, seen).await? else { return Ok(()) };
         if let Some(own) = self.metadata.own() {
             let voters: BTreeSet<NodeId> = own.raft.voter_ids().map(NodeId).collect();
             let mut may_hold = roll.may_hold.clone();
             may_hold.sort_by_key(|node| seen.resting.contains(node));
             let should = placement::metadata_voters(&state.nodes, &voters, &may_hold);
-            if self.gives_way() && self.hand_to(&own.raft, GroupId::Metadata, &should).await?.is_some() {
-                return Ok(());
-            }
             let step = tokio::time::timeout(STEP_TIMEOUT, self.step(&own.raft, GroupId::Metadata, &should, None, &state));
             step.await.unwrap_or_else(|_| Err(Error::NoMetadataLeader { why: "a change of its members takes long".to_owned() }))?;
         }

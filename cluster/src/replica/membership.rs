@@ -10,7 +10,7 @@ use crate::Error;
 use crate::group::{self, LEASE};
 
 /// A leader that no majority has answered for so long is cut off.
-const CUT_OFF_AFTER: Duration = Duration::from_secs(3);
+pub(crate) const CUT_OFF_AFTER: Duration = Duration::from_secs(3);
 
 impl Replica {
     /// Who leads the group, as far as this member knows; itself only while it may.

@@ -20,6 +20,7 @@ use storage::{Shard, View};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, RwLock};
 
+pub(crate) use self::membership::CUT_OFF_AFTER;
 use self::queue::Queue;
 use crate::files::Arriving;
 use crate::forward::Has;

@@ -242,7 +242,7 @@ async fn a_leader_whose_disk_hangs_gives_way_and_leads_again_when_the_disk_goes_
     let flush = tokio::spawn(async move { node.flush(None).await });
     wait("another to lead", || async { (!is_led_by_first().await).then_some(()) }).await;
     write(other, &table, 1, 0..40, &mut rows).await;
-    other.flush(None).await.unwrap();
+    wait("a flush by another", || async { tokio::time::timeout(Duration::from_secs(10), other.flush(None)).await.ok()?.ok() }).await;
     drop(hanging);
     flush.await.unwrap().unwrap();
     wait("the first to lead again", || async { is_led_by_first().await.then_some(()) }).await;
@@ -275,7 +275,7 @@ async fn a_node_without_a_member_gets_past_a_storage_node_that_hangs() {
         world.node(first).leads().is_empty().then_some(())
     })
     .await;
-    world.let_hear(|_, to| to != first);
+    world.let_hear(|from, to| from != first && to != first);
     world.kill(3);
     world.start(&[3], None).await;
     wait("a decision", || async { world.node(3).create_database(DATABASE, None, None).await.ok() }).await;
