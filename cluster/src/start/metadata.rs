@@ -178,7 +178,7 @@ impl Shared {
                 // All storage nodes may have other addresses by now, and none of them remembers this one before they have a leader.
                 let is_lost = metadata.own().is_none() && !metadata.has_fresh_news();
                 if is_lost {
-                    ask(switchboard.clone(), metadata.clone(), join.clone(), me).await;
+                    switchboard.introduction.ask_all(&join).await;
                 } else if was_lost {
                     // What others remembered meanwhile may be older than what was decided.
                     decided.clear();
