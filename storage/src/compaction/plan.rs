@@ -13,7 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use model::{DatabaseId, LogIndex, TableId};
+use model::{DatabaseId, LogIndex, TableId, Timestamp};
 
 use crate::manifest::FileMeta;
 use crate::range::HashRange;
@@ -136,6 +136,7 @@ pub fn plan<'a>(
         let chosen = expired(&files, cutoffs).or_else(|| of_unknown_days(&files, can_take));
         let chosen = chosen.or_else(|| late(&files, eagerness, max_bytes, can_take));
         let chosen = chosen.or_else(|| days(&files, eagerness, max_bytes, can_take));
+        let chosen = chosen.or_else(|| partly_expired(&files, cutoffs, can_take));
         chosen.or_else(|| wide(&files, range, can_take)).map(|(inputs, step)| Plan { table, inputs, step })
     })
 }
@@ -148,9 +149,19 @@ fn owned(files: &[&FileMeta]) -> Vec<FileMeta> {
 
 /// Files that were flushed when the cutoff had passed them already (others leave with the retention entry itself).
 fn expired(files: &[&FileMeta], cutoffs: &BTreeMap<u32, i64>) -> Option<Chosen> {
-    let cutoff = |database: DatabaseId| cutoffs.get(&database.0).copied().unwrap_or(i64::MIN);
-    let expired: Vec<&FileMeta> = files.iter().copied().filter(|f| f.max_time < cutoff(f.database)).collect();
+    let expired: Vec<&FileMeta> = files.iter().copied().filter(|f| f.max_time < cutoff_of(f.database, cutoffs)).collect();
     (!expired.is_empty()).then(|| (owned(&expired), Step::Expire))
+}
+
+/// A `late/` file whose newer rows keep expired ones on the disk, for years where a device's clock was ahead. It is rewritten by itself
+/// once they are a day overdue: so once a day at most.
+fn partly_expired(files: &[&FileMeta], cutoffs: &BTreeMap<u32, i64>, can_take: impl Fn(&FileMeta) -> bool) -> Option<Chosen> {
+    let is_overdue = |file: &FileMeta| file.min_time < cutoff_of(file.database, cutoffs).saturating_sub(Timestamp::DAY);
+    files.iter().find(|f| f.day.is_none() && is_overdue(f) && can_take(f)).map(|file| (owned(&[file]), Step::Late(Vec::new())))
+}
+
+fn cutoff_of(database: DatabaseId, cutoffs: &BTreeMap<u32, i64>) -> i64 {
+    cutoffs.get(&database.0).copied().unwrap_or(i64::MIN)
 }
 
 /// A `late/` file that would keep the files of all days apart: rewritten by itself, it says which it has.
@@ -262,7 +273,6 @@ fn neighbours_of_a_size(files: &[&FileMeta], enough: usize, max_bytes: u64) -> O
 
 #[cfg(test)]
 mod tests {
-    use model::Timestamp;
     use proptest::prelude::*;
 
     use super::*;
@@ -438,6 +448,16 @@ mod tests {
         assert_eq!(plan_with(cutoffs(2)), None);
         let expired = plan_with(cutoffs(1)).unwrap();
         assert_eq!((expired.step, expired.inputs), (Step::Expire, vec![files[0].clone()]));
+    }
+
+    #[test]
+    fn a_late_file_is_rewritten_once_rows_of_it_are_a_day_overdue() {
+        let files = [FileMeta { min_time: Timestamp::DAY, max_time: 900 * Timestamp::DAY, ..late_file("a", &[1, 900], 0..=9, 2) }];
+        let step = |cutoff| {
+            let cutoffs = BTreeMap::from([(files[0].database.0, cutoff)]);
+            plan(&files, &cutoffs, &HashRange::default(), None, Eagerness::WhenItPays, &Obstacles::default()).map(|plan| plan.step)
+        };
+        assert_eq!([i64::MIN, 2 * Timestamp::DAY, 2 * Timestamp::DAY + 1].map(step), [None, None, Some(Step::Late(Vec::new()))]);
     }
 
     #[test]
