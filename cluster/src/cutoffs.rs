@@ -64,6 +64,10 @@ impl Cutoffs {
         if !is_noted {
             cluster.metadata.decide(Command::Time { now }).await?;
         }
+        // After the time was taken: a retention counts only if it still held then. A node that has stood still may know one that was
+        // lifted long ago, and take itself for the leader.
+        cluster.metadata.refresh().await?;
+        let state = cluster.metadata.state().clone();
         let moving = state.catalog.databases.values().filter(|database| only.is_none_or(|name| *database.name == *name));
         let moving = moving.filter_map(|database| {
             let cutoff = Timestamp(now.0.saturating_sub(database.retention_ns?));

@@ -42,6 +42,20 @@ async fn a_shard_that_nobody_leads_is_told_of_all_retentions_at_once() {
     assert!(node.cutoff(&database).is_some_and(|cutoff| cutoff.0 > NOW.0 - 2 * Timestamp::DAY), "{database:?}");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_retention_that_was_lifted_while_a_node_stood_still_expires_nothing() {
+    let mut world = World::new(&["storage"; 3], 1);
+    world.start(&[0, 1, 2], Some(3)).await;
+    let database = world.node(0).create_database(DATABASE, None, None).await.unwrap();
+    let other = world.node(1).clone();
+    AT_THE_NEXT_LOOK_AT_A_CLOCK.set(Some(Box::new(move || {
+        tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(other.set_retention(DATABASE, None))).unwrap();
+    })));
+    world.node(0).set_retention(DATABASE, Some(Timestamp::DAY)).await.unwrap();
+    assert!(AT_THE_NEXT_LOOK_AT_A_CLOCK.take().is_none(), "it has looked");
+    assert_eq!(world.node(0).cutoff(&database), None);
+}
+
 /// Whoever leads a shard gives it back to the first of its places after a while.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_has_handed_over_is_handed_nothing_until_it_starts_again() {

@@ -9,6 +9,7 @@ mod recovery;
 mod slow_disk;
 mod splits;
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, HashSet};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
@@ -37,6 +38,11 @@ const DATABASE: &str = "fleet";
 const TABLE: &str = "phone";
 /// Nothing here takes so long unless it never comes.
 const PATIENCE: Duration = Duration::from_secs(60);
+
+thread_local! {
+    /// What happens while a node that runs on this thread stands still.
+    static AT_THE_NEXT_LOOK_AT_A_CLOCK: Cell<Option<Box<dyn FnOnce()>>> = const { Cell::new(None) };
+}
 
 /// Rows by device and time.
 type Rows = BTreeMap<(String, i64), f64>;
@@ -156,7 +162,12 @@ impl World {
             data_dir: PathBuf::from("/data"),
             disk: Arc::new(disk),
             shards: self.shards,
-            clock: Arc::new(|| NOW),
+            clock: Arc::new(|| {
+                if let Some(meanwhile) = AT_THE_NEXT_LOOK_AT_A_CLOCK.take() {
+                    meanwhile();
+                }
+                NOW
+            }),
             seed: 1_000 * (i as u64 + 1) + host.starts,
             flush_bytes: self.flush_bytes,
             memtable_bytes: u64::MAX,
