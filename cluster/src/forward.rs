@@ -3,7 +3,7 @@
 //! A write that loses its leader may or may not be stored. It is sent again under the same origin and sequence, so the
 //! shard's retry table answers it with its first outcome and nothing is stored twice (docs/rules.md#6). When the time is
 //! up the outcome is unknown, and the answer says so.
-//! Writes that go to another node wait for it together (`outbox.rs`).
+//! Writes that go to another node wait for it together (`outbox.rs`); those that find no leader try in turn (`leaderless.rs`).
 
 use std::collections::{BTreeSet, HashMap};
 use std::future::Future;
@@ -24,6 +24,7 @@ use tokio::time::Instant;
 
 use crate::blocking::blocking;
 use crate::group::{self, GroupId};
+use crate::leaderless::{Leaderless, TRY_AGAIN};
 use crate::node::{Applied, Cluster};
 use crate::outbox::Outbox;
 use crate::peer::Lane;
@@ -33,8 +34,6 @@ use crate::{Error, Result};
 
 /// How long a request may look for a leader that takes it: a few elections.
 pub(crate) const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Between two tries while nobody leads.
-const TRY_AGAIN: Duration = Duration::from_millis(20);
 /// How long a node may take to say who leads.
 const ASK_TIMEOUT: Duration = Duration::from_millis(500);
 /// Once a node has said who leads, others may name a newer leader for so long.
@@ -100,6 +99,7 @@ fn is_named() -> bool {
 pub(crate) struct Forwards {
     leaders: RwLock<HashMap<ShardId, NodeId>>,
     pub(crate) outboxes: Mutex<HashMap<(ShardId, NodeId), Arc<Outbox>>>,
+    leaderless: Leaderless,
 }
 
 impl Cluster {
@@ -147,6 +147,11 @@ impl Cluster {
         let leader = newest?.leader;
         self.led_by(shard, leader);
         leader
+    }
+
+    /// Whether requests of this node wait for a leader of a shard, and have for longer than an election takes.
+    pub fn is_stalled(&self, shard: ShardId) -> bool {
+        self.forwards.leaderless.is_stalled(shard, Instant::now())
     }
 
     /// Takes note that somebody else, or nobody, leads a shard.
@@ -263,14 +268,14 @@ impl Cluster {
     {
         let me = self.node_id();
         let deadline = Instant::now() + LEADER_TIMEOUT;
-        let mut maybe_stored = None;
+        let (mut maybe_stored, mut queue) = (None, None);
         // A replica that has stopped gives its place up to another, if there is one.
         let has_others = self.peers.is_some() && self.replicas(shard).len() > 1;
         let may_pass = |error: &Error| {
             let stopped = matches!(error, Error::Stopped { what, .. } if *what == GroupId::Shard(shard).name());
             (about_leaders(error) && self.peers.is_some()) || (has_others && stopped)
         };
-        loop {
+        let answer = loop {
             let error = match self.find_leader(shard).await {
                 Some(node) if node == me => match self.residents.served(shard).and_then(|slot| slot.replica().cloned()) {
                     Ok(replica) => match ask(At::Here(replica)).await {
@@ -280,7 +285,7 @@ impl Cluster {
                             }
                             error
                         }
-                        answer => return answer.map_err(|error| maybe_stored.unwrap_or(error)),
+                        answer => break answer,
                     },
                     Err(_) if has_others => Error::NoLeader { shard },
                     Err(error) => error,
@@ -294,8 +299,7 @@ impl Cluster {
                         self.led_by(shard, next);
                         error
                     }
-                    // What an earlier try has done is not undone by what this one could not.
-                    answer => return answer.map_err(|error| maybe_stored.unwrap_or(error)),
+                    answer => break answer,
                 },
                 // Alone, a node knows why: its replica could not be opened, or has stopped.
                 None if self.peers.is_none() => {
@@ -309,11 +313,16 @@ impl Cluster {
             if matches!(error, Error::NotHere { .. } | Error::PeerFailed { .. } | Error::Unknown { .. }) {
                 maybe_stored = Some(error.again());
             }
-            if Instant::now() + TRY_AGAIN >= deadline {
+            let next_try = queue.get_or_insert_with(|| self.forwards.leaderless.join(shard)).next_try(&self.metrics.leaderless_requests);
+            if tokio::time::timeout_at(deadline - TRY_AGAIN, next_try).await.is_err() {
                 return Err(maybe_stored.unwrap_or(error));
             }
-            tokio::time::sleep(TRY_AGAIN).await;
+        };
+        if let Some(queue) = queue {
+            queue.answered();
         }
+        // What an earlier try has done is not undone by what this one could not.
+        answer.map_err(|error| maybe_stored.unwrap_or(error))
     }
 
     /// Has an entry of upkeep applied by a shard, wherever it is led.

@@ -13,7 +13,7 @@
 //! | `memtables` | each replica's share of the node's memory |
 //! | `departed` | removing what a replica kept that has left |
 //! | `together` | what waits in a queue and goes together |
-//! | `forward`, `outbox` | the way to a shard's leader, and to the next one; writes that wait for it together |
+//! | `forward`, `outbox`, `leaderless` | the way to a shard's leader, and to the next one; writes that wait for it together; requests that find none |
 //! | `read_point`, `leadership`, `stale` | the point at which a query reads a shard; does its leader still lead; how old rows of a follower may be |
 //! | `upkeep`, `files`, `cutoffs` | seal, flush, let go of the log, compact; files between replicas; what is too old |
 //! | `repair` | damaged files, replaced by whole ones of other replicas |
@@ -48,6 +48,7 @@ mod group;
 mod handed;
 mod health;
 mod identity;
+mod leaderless;
 mod leadership;
 mod log_record;
 mod log_store;

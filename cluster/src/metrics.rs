@@ -12,6 +12,7 @@ pub struct Metrics {
     pub(crate) group_bytes: Histogram,
     pub(crate) propose_seconds: Histogram,
     pub(crate) waiting_bytes: Gauge,
+    pub(crate) leaderless_requests: Gauge,
     pub(crate) memtable_bytes: Gauge,
     pub(crate) refused: Counter,
     pub(crate) applied_rows: Counter,
@@ -39,6 +40,7 @@ impl Metrics {
             group_bytes: Histogram::new(exponential_buckets(64.0, 4.0, 8)),
             propose_seconds: seconds(),
             waiting_bytes: Gauge::default(),
+            leaderless_requests: Gauge::default(),
             memtable_bytes: Gauge::default(),
             refused: Counter::default(),
             applied_rows: Counter::default(),
@@ -71,6 +73,7 @@ impl Metrics {
             self.propose_seconds.clone(),
         );
         r.register_with_unit("alluvium_waiting", "Bytes of writes not yet applied", Unit::Bytes, self.waiting_bytes.clone());
+        r.register("alluvium_leaderless_requests", "Requests that wait for their shard to be led", self.leaderless_requests.clone());
         r.register_with_unit("alluvium_memtable", "Memory of points that are in no file yet", Unit::Bytes, self.memtable_bytes.clone());
         r.register("alluvium_writes_refused", "Writes refused because a queue or memory was full", self.refused.clone());
         r.register("alluvium_applied_rows", "Rows of writes applied by this node's replicas", self.applied_rows.clone());

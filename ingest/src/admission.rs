@@ -37,6 +37,11 @@ impl Admission {
         self.shared.in_flight.load(Relaxed)
     }
 
+    /// Whether more than half of the room is taken. The rest is not for bodies that would only wait in it.
+    pub(crate) fn is_half_full(&self) -> bool {
+        self.in_flight() > self.shared.limit / 2
+    }
+
     /// Lets in a body that says it has `announced` bytes (0 where it does not say). The announcement alone takes no room:
     /// a client that announces much and sends nothing must not keep others out.
     pub fn admit(&self, announced: u64) -> Result<Admitted, Error> {

@@ -102,6 +102,12 @@ pub enum Error {
         /// The bound.
         limit: u64,
     },
+    /// So much waits for a leader already that more would keep the writes of other shards out.
+    #[error("shard {shard} has no leader, and half of max_in_flight_bytes is taken: send the same body again later")]
+    Stalled {
+        /// The shard.
+        shard: ShardId,
+    },
     /// The node takes no more writes.
     #[error("the node is shutting down: send the same request again to another node or later")]
     ShuttingDown,
@@ -163,6 +169,7 @@ impl Error {
             Error::SlowBody
             | Error::BrokenOff { .. }
             | Error::Overloaded { .. }
+            | Error::Stalled { .. }
             | Error::ShuttingDown
             | Error::LacksReplica { .. }
             | Error::ClockBehind
@@ -175,7 +182,7 @@ impl Error {
     /// Whether there is no room for the points now, wherever that is.
     pub(crate) fn is_overload(&self) -> bool {
         use cluster::Error::{Busy, DiskFull, Overloaded};
-        matches!(self, Error::Overloaded { .. } | Error::Cluster(Overloaded { .. } | Busy { .. } | DiskFull(_)))
+        matches!(self, Error::Overloaded { .. } | Error::Stalled { .. } | Error::Cluster(Overloaded { .. } | Busy { .. } | DiskFull(_)))
     }
 }
 

@@ -330,6 +330,12 @@ impl Ingest {
         number: impl Fn(&ShardRange) -> Option<(u128, u64)>,
         arrived: Timestamp,
     ) -> Result<Left, Error> {
+        // A body keeps its share while it waits for a leader: those of one shard must not take the room of all others.
+        if self.admission.is_half_full()
+            && let Some(part) = parts.iter().find(|part| self.cluster.is_stalled(part.range.shard))
+        {
+            return Err(Error::Stalled { shard: part.range.shard });
+        }
         // A single part, which most requests are, needs no gathering.
         if parts.len() == 1 {
             let (sent, (shard, part)) = self.numbered(parts.remove(0), &number, arrived);

@@ -243,6 +243,34 @@ def test_a_replica_that_has_stopped_is_told_until_it_is_made_anew(cluster):
     cluster.wait("all is fine", lambda: status().returncode == 0)
 
 
+def test_writes_that_wait_for_a_dead_shard_leave_room_for_those_of_others(tmp_path):
+    (tmp_path / "c").mkdir()
+    (tmp_path / "c" / "alluvium.toml").write_text('max_in_flight_bytes = "1MiB"')
+    cluster = DevCluster(tmp_path / "c", "--storage", 3, "--ingest", 1, "--query", 1, "--shards", 3, "--replicas", 1)
+    is_over = threading.Event()
+    try:
+        write(cluster, "ingest-1", range(1, 101))
+        devices = lambda: {row["device_id"] for row in cluster.sql("SELECT device_id FROM m", db="default&partial=allow")}
+        everyone = devices()
+        cluster.kill("storage-3")
+        cluster.wait("some devices are missing", lambda: set() < devices() < everyone)
+        alive = devices()
+        served, stalled = min(alive), min(everyone - alive)
+        body = lambda device, kilobytes: f"m,device_id={device} v=1i 1\n#" + "x" * 1000 * kilobytes
+
+        def keep_waiting():
+            while not is_over.is_set():
+                cluster.ask("ingest-1", "/write?db=default", body(stalled, 600), timeout=PATIENCE_S)
+
+        threading.Thread(target=keep_waiting, daemon=True).start()
+        is_refused = lambda answer: answer[0] == 503 and "half of max_in_flight_bytes" in answer[1]
+        cluster.until(is_refused, "ingest-1", "/write?db=default", body(stalled, 0), 1)
+        assert cluster.ask("ingest-1", "/write?db=default", body(served, 300), timeout=PATIENCE_S)[0] == 204
+    finally:
+        is_over.set()
+        cluster.abandon()
+
+
 def test_a_shard_that_lost_its_majority_for_ever_goes_on_with_what_is_left(tmp_path):
     cluster = DevCluster(tmp_path / "c", "--storage", 5, "--ingest", 1, "--query", 1, "--shards", 5)
     try:

@@ -56,6 +56,25 @@ async fn a_retention_that_was_lifted_while_a_node_stood_still_expires_nothing() 
     assert_eq!(world.node(0).cutoff(&database), None);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn writes_that_wait_for_a_leader_ask_for_it_in_turn() {
+    const WRITES: usize = 300;
+    let mut world = World::new(&["storage", "storage", "storage", "ingest"], 1);
+    world.start(&[0, 1, 2, 3], Some(3)).await;
+    let (shard, table, node) = (ShardId(0), world.table().await, world.node(3).clone());
+    world.kill(1);
+    world.kill(2);
+    wait("the last one to lead no more", || async { world.node(0).read(shard).await.err() }).await;
+    let (before, began) = (world.leaders_asked.load(Relaxed), Instant::now());
+    let writes = (0..WRITES).map(|i| node.write(shard, part(&node, &table, i as u64, "phone-1", &[(1, 1.0)]).1));
+    let stalled = wait("the shard to be stalled", || async { node.is_stalled(shard).then_some(()) });
+    let (answers, ()) = tokio::join!(futures::future::join_all(writes), stalled);
+    assert!(answers.iter().all(Result::is_err) && !node.is_stalled(shard));
+    // Each asks once by itself, and one of them every 20 ms; the rest is for what the nodes ask anyway.
+    let (asked, most) = (world.leaders_asked.load(Relaxed) - before, WRITES + began.elapsed().as_millis() as usize / 20);
+    assert!(asked <= 2 * most, "{asked} times");
+}
+
 /// Whoever leads a shard gives it back to the first of its places after a while.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_has_handed_over_is_handed_nothing_until_it_starts_again() {

@@ -108,6 +108,8 @@ struct World {
     late: watch::Sender<HashSet<(String, usize)>>,
     /// Whether nobody says in time who leads a shard and what it has of it.
     leaders_late: Arc<AtomicBool>,
+    /// How often somebody was asked that.
+    leaders_asked: Arc<AtomicUsize>,
     /// Whether nodes that start wait before they open their replicas.
     opening_held: Arc<AtomicBool>,
     lookers: Lookers,
@@ -148,6 +150,7 @@ impl World {
             files_take: Duration::ZERO,
             late: watch::Sender::default(),
             leaders_late: Arc::default(),
+            leaders_asked: Arc::default(),
             opening_held: Arc::default(),
             lookers: Lookers::default(),
         }
@@ -210,10 +213,12 @@ impl World {
         let (closing, closed) = watch::channel(false);
         let (cuts, files_refused, files_held) = (self.cuts.clone(), self.files_refused.clone(), self.files_held.clone());
         let (leaders_late, late, knows_secret) = (self.leaders_late.clone(), self.late.clone(), door.clone());
-        let files_take = self.files_take;
+        let (files_take, leaders_asked) = (self.files_take, self.leaders_asked.clone());
         let answer = move |request: http::Request<hyper::body::Incoming>| {
             let (door, cuts, files_refused, mut held) = (door.clone(), cuts.clone(), files_refused.clone(), files_held.subscribe());
-            let is_late = leaders_late.load(Relaxed) && request.uri().path().ends_with("/leader");
+            let asks_who_leads = request.uri().path().ends_with("/leader");
+            leaders_asked.fetch_add(usize::from(asks_who_leads), Relaxed);
+            let is_late = leaders_late.load(Relaxed) && asks_who_leads;
             let mut late = late.subscribe();
             async move {
                 let asker = request.headers().get("alluvium-node").and_then(|n| n.to_str().ok()).unwrap_or_default().to_owned();
