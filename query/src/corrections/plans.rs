@@ -3,7 +3,7 @@
 //! | rule | what went wrong |
 //! |---|---|
 //! | `simplify_expressions` | of two lists for one value it made true or false where that value is NULL (`lists`) |
-//! | `push_down_filter` | a condition without columns went below `count(*)`, which has a row of nothing too: `WHERE kind = 'phone'` above a UNION of counts |
+//! | `push_down_filter` | a condition without columns went below `count(*)`, which has a row of nothing too: `WHERE kind = 'phone'` above a UNION of counts; `5 = v` was not `v = 5` (`sides`) |
 //! | `eliminate_cross_join` | of several joins it took the NULL = NULL of one for all |
 //! | `extract_equijoin_predicate` | the same, of the conditions of one join |
 //! | `decorrelate_predicate_subquery`, `scalar_subquery_to_join`, `decorrelate_lateral_join` | they took two columns of one name for one, and a column for what is made of it (`same_names`) |
@@ -41,7 +41,7 @@ use datafusion::physical_plan::sorts::sort::SortExec;
 use datafusion::physical_plan::{ChildrenPropertiesMode, ExecutionPlan, ReplaceChildrenOptions};
 
 use super::window_limits::windows_of;
-use super::{false_keys, lists, may_fail, same_names};
+use super::{false_keys, lists, may_fail, same_names, sides};
 
 /// Rows that a sort may keep in memory; for more it sorts all.
 const MAX_KEPT_ROWS: usize = 1_000_000;
@@ -115,8 +115,12 @@ impl OptimizerRule for CarefulRule {
     }
 }
 
-/// Conditions without columns stay above an aggregate that has a row for nothing; above grouping sets all do.
 fn push_down_filter(rule: &Rule, plan: LogicalPlan, config: &dyn OptimizerConfig) -> Result<Transformed<LogicalPlan>> {
+    sides::columns_left(plan)?.transform_data(|plan| not_below_aggregates(rule, plan, config))
+}
+
+/// Conditions without columns stay above an aggregate that has a row for nothing; above grouping sets all do.
+fn not_below_aggregates(rule: &Rule, plan: LogicalPlan, config: &dyn OptimizerConfig) -> Result<Transformed<LogicalPlan>> {
     let LogicalPlan::Filter(filter) = plan else { return rule.rewrite(plan, config) };
     // Filters above each other become one.
     let (mut below, mut predicates) = (filter.input.as_ref(), vec![&filter.predicate]);

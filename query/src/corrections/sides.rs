@@ -6,7 +6,7 @@
 
 use datafusion::common::Result;
 use datafusion::common::config::ConfigOptions;
-use datafusion::common::tree_node::Transformed;
+use datafusion::common::tree_node::{Transformed, TreeNode, TreeNodeRecursion};
 use datafusion::logical_expr::{BinaryExpr, Expr, LogicalPlan, Operator};
 use datafusion::optimizer::AnalyzerRule;
 
@@ -22,15 +22,28 @@ impl AnalyzerRule for ColumnsLeft {
     }
 
     fn analyze(&self, plan: LogicalPlan, _config: &ConfigOptions) -> Result<LogicalPlan> {
-        use Operator::{Eq, Gt, GtEq, Lt, LtEq};
-        all_changed(plan, |part| match part {
-            Expr::BinaryExpr(BinaryExpr { left, op: op @ (Eq | Lt | LtEq | Gt | GtEq), right })
-                if right.any_column_refs() && !left.any_column_refs() && !left.contains_outer() =>
-            {
-                let op = op.swap().expect("comparisons have two sides");
-                Transformed::yes(Expr::BinaryExpr(BinaryExpr { left: right, op, right: left }))
-            }
-            part => Transformed::no(part),
-        })
+        all_changed(plan, column_left)
+    }
+}
+
+/// The same for filters above each other that are about to become one: a column may have given way to its value since.
+pub(super) fn columns_left(plan: LogicalPlan) -> Result<Transformed<LogicalPlan>> {
+    plan.transform_down(|step| match step {
+        LogicalPlan::Filter(_) => step.map_expressions(|condition| condition.transform_up(|part| Ok(column_left(part)))),
+        _ => Ok(Transformed::new(step, false, TreeNodeRecursion::Stop)),
+    })
+    .map(|plan| Transformed::new_transformed(plan.data, plan.transformed))
+}
+
+fn column_left(part: Expr) -> Transformed<Expr> {
+    use Operator::{Eq, Gt, GtEq, Lt, LtEq};
+    match part {
+        Expr::BinaryExpr(BinaryExpr { left, op: op @ (Eq | Lt | LtEq | Gt | GtEq), right })
+            if right.any_column_refs() && !left.any_column_refs() && !left.contains_outer() =>
+        {
+            let op = op.swap().expect("comparisons have two sides");
+            Transformed::yes(Expr::BinaryExpr(BinaryExpr { left: right, op, right: left }))
+        }
+        part => Transformed::no(part),
     }
 }
