@@ -8,6 +8,9 @@
 //! One stands above a UNION ALL, too, of which a part has equal columns. A sort would go into each part and lose one of them there, and the
 //! plan be refused for lack of its order (`calculate_union`). Likewise below a join, which forgets that a column is the same in all rows
 //! unless it knows the value (`EquivalenceClass::try_with_offset`).
+//!
+//! And above a UNION ALL whose parts have each their own value of a column. A sort would leave that column out, and its partitions would
+//! then throw away each other's rows by the others: they share what the last of the first rows is (`add_sort_above`, `TopK`).
 
 use std::fmt;
 use std::sync::Arc;
@@ -17,7 +20,7 @@ use datafusion::common::tree_node::{Transformed, TreeNode, TreeNodeRecursion};
 use datafusion::common::{JoinType, Result, Statistics};
 use datafusion::execution::{SendableRecordBatchStream, TaskContext};
 use datafusion::physical_expr::expressions::{Column, Literal};
-use datafusion::physical_expr::{EquivalenceProperties, PhysicalExpr};
+use datafusion::physical_expr::{AcrossPartitions, EquivalenceProperties, PhysicalExpr};
 use datafusion::physical_optimizer::PhysicalOptimizerRule;
 use datafusion::physical_plan::aggregates::AggregateExec;
 use datafusion::physical_plan::joins::{HashJoinExec, NestedLoopJoinExec, SortMergeJoinExec};
@@ -36,7 +39,7 @@ impl PhysicalOptimizerRule for Forgetting {
     fn optimize(&self, plan: Arc<dyn ExecutionPlan>, _config: &ConfigOptions) -> Result<Arc<dyn ExecutionPlan>> {
         let plan = plan.transform_up(|step| {
             let has_sets = step.downcast_ref::<AggregateExec>().is_some_and(|aggregate| !aggregate.group_expr().is_single());
-            if has_sets || (step.is::<UnionExec>() && step.children().into_iter().any(has_equal_columns)) {
+            if has_sets || (step.is::<UnionExec>() && misleads_a_sort(&step)) {
                 return Ok(Transformed::yes(Arc::new(ForgetExec::new(step)) as Arc<dyn ExecutionPlan>));
             }
             let Some(absent) = perhaps_absent(&step) else { return Ok(Transformed::no(step)) };
@@ -59,6 +62,12 @@ impl PhysicalOptimizerRule for Forgetting {
     fn schema_check(&self) -> bool {
         true
     }
+}
+
+fn misleads_a_sort(union: &Arc<dyn ExecutionPlan>) -> bool {
+    let constants = union.equivalence_properties().constants();
+    constants.iter().any(|constant| constant.across_partitions == AcrossPartitions::Heterogeneous)
+        || union.children().into_iter().any(has_equal_columns)
 }
 
 fn has_equal_columns(rows: &Arc<dyn ExecutionPlan>) -> bool {
