@@ -320,7 +320,12 @@ impl Parser {
             cut -= 1;
         }
         let original_line = String::from_utf8_lossy(&raw[..cut]).into_owned();
-        let Refusal { kind, reason, .. } = refusal;
+        let Refusal { kind, mut reason, .. } = refusal;
+        // A string that lacks its closing quote ends at the next one, however many lines on that is.
+        let taken = lines_taken(raw);
+        if kind == RefusedKind::Parse && !reason.contains(&taken) {
+            reason.push_str(&taken);
+        }
         self.parsed.refused.push(RefusedLine { line_number, original_line, reason, kind });
     }
 }

@@ -215,6 +215,13 @@ fn newlines_inside_strings_count_for_line_numbers() {
 }
 
 #[test]
+fn a_string_that_ends_at_the_quote_of_a_later_line_says_what_it_has_taken() {
+    let (rows, refused) = read("m s=\"oops 1\nm v=1 2\nm v=1 3\nm s=\"ok\" 4\nm v=1 5\n");
+    assert_eq!((rows.len(), refused.len()), (1, 1));
+    assert!(refused[0].1.ends_with(" (3 lines behind it are part of it and not stored)"), "{refused:?}");
+}
+
+#[test]
 fn numbers_have_four_types() {
     accepts("m a=1,b=-2.5,c=1e3,d=2.5E-1 1", &["m a=1.0,b=-2.5,c=1000.0,d=0.25 1"]);
     accepts(
@@ -302,7 +309,13 @@ fn what_the_interface_refuses_is_refused() {
 fn invalid_utf8_refuses_its_line_alone() {
     let (rows, refused) = read(b"m f=1 1\nm,t=\xff f=2 2\nm f=3 3\nm f=\"\xc3\n\x28\" 4\nm f=5 5\n");
     assert_eq!(rows, ["m f=1.0 1", "m f=3.0 3", "m f=5.0 5"]);
-    assert_eq!(refused, [(2, "invalid UTF-8 at column 5".to_owned()), (4, "invalid UTF-8 at column 6".to_owned())]);
+    assert_eq!(
+        refused,
+        [
+            (2, "invalid UTF-8 at column 5".to_owned()),
+            (4, "invalid UTF-8 at column 6 (1 line behind it is part of it and not stored)".to_owned())
+        ]
+    );
 }
 
 #[test]
