@@ -135,16 +135,20 @@ impl Ingest {
         &self.admission
     }
 
-    /// The last refused lines, oldest first.
+    /// The last refused lines, oldest first; none of a database that was dropped since.
     pub fn refused_lines(&self) -> Vec<RefusedRow> {
-        self.refused.snapshot()
+        let (catalog, mut rows) = (self.cluster.catalog(), self.refused.snapshot());
+        rows.retain(|row| row.database_id.is_none_or(|id| catalog.database(&row.database).is_some_and(|database| database.id == id)));
+        rows
     }
 
     pub(crate) fn keep_refused(&self, database: &str, written: &Written, id: RequestId) {
+        let database_id = self.cluster.catalog().database(database).map(|database| database.id);
         let database: Arc<str> = database.into();
         self.refused.keep(written.refused.iter().map(|line| RefusedRow {
             time: written.arrived,
             database: database.clone(),
+            database_id,
             line_number: line.line_number as u64,
             line: line.original_line.as_str().into(),
             reason: line.reason.as_str().into(),

@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use model::Timestamp;
+use model::{DatabaseId, Timestamp};
 use parking_lot::Mutex;
 
 /// Lines that are kept.
@@ -19,6 +19,8 @@ pub struct RefusedRow {
     pub time: Timestamp,
     /// The database it was meant for.
     pub database: Arc<str>,
+    /// Its number, if it was there: another of the same name is not meant.
+    pub database_id: Option<DatabaseId>,
     /// Its number in the body; the first line has number 1.
     pub line_number: u64,
     /// Its text, cut.
@@ -62,6 +64,7 @@ mod tests {
         let row = |n: u64| RefusedRow {
             time: Timestamp(1),
             database: "default".into(),
+            database_id: None,
             line_number: n,
             line: "bad".into(),
             reason: "no field".into(),

@@ -181,6 +181,10 @@ async fn refused_lines_are_kept_for_whoever_runs_the_server() {
     assert_eq!(kept.len(), 1);
     assert_eq!((&*kept[0].database, kept[0].line_number, &*kept[0].line), ("d", 2, "bad"));
     assert_eq!((kept[0].time.0, &*kept[0].request_id), (node::NOW, answer.json()["errorId"].as_str().expect("an id")));
+
+    node.cluster.drop_database("d").await.expect("it is dropped");
+    node.write("/write?db=d", "cpu v=1 1").await;
+    assert_eq!(node.ingest.refused_lines(), [], "they were meant for another database of this name");
 }
 
 #[tokio::test]
