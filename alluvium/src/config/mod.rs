@@ -300,6 +300,7 @@ mod tests {
             ("max_line_bytes = \"9MiB\"", "8MiB at most"),
             ("max_line_bytes = 0", "1 byte at least"),
             ("max_body_bytes = \"2GiB\"", "1GiB at most"),
+            ("query_timeout = \"213503982334601d\"", "1000years at most"),
             ("log = \"[\"", "'[' for '--log <FILTER>'"),
             ("log = \"\"", "'' for '--log <FILTER>'"),
         ] {

@@ -159,7 +159,13 @@ impl FromStr for Span {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Span, String> {
-        humantime::parse_duration(text.trim()).map(Span).map_err(|e| format!("{e}; write it like 500ms, 5s or 1m 30s"))
+        /// An instant so far ahead can still be reckoned with.
+        const LONGEST: Duration = Duration::from_secs(1_000 * 366 * 86_400);
+        match humantime::parse_duration(text.trim()) {
+            Ok(span) if span <= LONGEST => Ok(Span(span)),
+            Ok(_) => Err("1000years at most".to_owned()),
+            Err(e) => Err(format!("{e}; write it like 500ms, 5s or 1m 30s")),
+        }
     }
 }
 
