@@ -148,16 +148,14 @@ async fn make_batches(run: &Run, mut fleet: Fleet, batches: mpsc::Sender<Batch>,
     let mut made = 0u64;
     let mut finished = false;
     loop {
-        let mut due = pace.due(made);
+        let due = pace.due(made);
         if let Some(duration) = pace.duration.filter(|_| !finished) {
-            due = due.min(duration);
-        }
-        tokio::time::sleep_until(started + due).await;
-        if !finished && pace.is_over(started.elapsed()) {
-            // What devices still hold back follows, no faster than the rest.
-            finished = true;
-            fleet.finish();
-            continue;
+            tokio::time::sleep_until(started + due.min(duration)).await;
+            if pace.is_over(started.elapsed()) {
+                // What devices still hold back follows, no faster than the rest.
+                finished = true;
+                fleet.finish();
+            }
         }
         let mut body = Vec::with_capacity(pace.batch_lines * 256);
         let mut lines: Vec<Sent> = Vec::with_capacity(pace.batch_lines);
@@ -170,6 +168,8 @@ async fn make_batches(run: &Run, mut fleet: Fleet, batches: mpsc::Sender<Batch>,
         if lines.is_empty() {
             return (made, fleet.ran_out_of_time());
         }
+        // Only now: nobody waits for a batch that there is not.
+        tokio::time::sleep_until(started + due).await;
         let (start, end) = {
             let mut ledger = run.ledger.lock().expect("no sender panicked");
             let start = ledger.len();
