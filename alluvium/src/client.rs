@@ -47,6 +47,9 @@ pub(crate) fn secret(text: &str) -> Result<String, Infallible> {
 /// Errors and small answers are read whole, up to this.
 const SMALL_ANSWER_BYTES: usize = 16 << 20;
 
+/// A server says itself that the time is up. One that has not so much later hangs.
+const TIMEOUT_GRACE: Duration = Duration::from_secs(5);
+
 /// A server that can be asked; connections are kept and used again.
 #[derive(Clone)]
 pub struct Client {
@@ -100,6 +103,14 @@ pub enum Error {
         url: String,
         /// The reason.
         why: String,
+    },
+    /// Somebody else answers there, such as the page of a proxy.
+    #[error("{url} answers {status} where alluvium says 204 of lines that are kept: is --url that of a node?")]
+    Stranger {
+        /// The address.
+        url: String,
+        /// What it has said.
+        status: StatusCode,
     },
     /// The answer ended in the middle.
     #[error("the answer broke off: {0}")]
@@ -206,7 +217,10 @@ impl Client {
         let parameters = [("db", self.db.as_str()), ("format", format), ("timeout", &timeout), ("consistency", consistency)];
         // Figures of a long answer come after its rows, to those who say that they read them.
         let headers = [("content-type", "application/sql"), ("te", "trailers")];
-        self.send(Method::POST, "/sql", &parameters, &headers, sql.to_owned()).await
+        let sent = self.send(Method::POST, "/sql", &parameters, &headers, sql.to_owned());
+        let Some(timeout) = self.timeout else { return sent.await };
+        let silent = |_| Err(Error::Unreachable { url: self.base.clone(), why: "it does not answer within --timeout".to_owned() });
+        tokio::time::timeout(timeout + TIMEOUT_GRACE, sent).await.unwrap_or_else(silent)
     }
 
     fn not_sent(&self, error: hyper_util::client::legacy::Error) -> Error {
@@ -257,6 +271,10 @@ fn base_of(url: &str) -> Result<String, Error> {
     let uri: Uri = with_scheme.parse().map_err(|e| wrong(&format!("{e}")))?;
     let scheme = uri.scheme_str().filter(|s| matches!(*s, "http" | "https")).ok_or_else(|| wrong("only http and https are spoken"))?;
     let authority = uri.authority().filter(|a| !a.host().is_empty()).ok_or_else(|| wrong("it names no host"))?;
+    // The connector would take it for no port, and go to 80.
+    if authority.port().is_none() && !authority.as_str().ends_with(authority.host()) {
+        return Err(wrong("its port is no number up to 65535"));
+    }
     Ok(format!("{scheme}://{authority}{}", uri.path().trim_end_matches('/')))
 }
 
@@ -275,7 +293,7 @@ mod tests {
         ] {
             assert_eq!(base_of(typed).unwrap(), base);
         }
-        for wrong in ["", "http://", "ftp://x", "a b"] {
+        for wrong in ["", "http://", "ftp://x", "a b", "127.0.0.1:99999", "[::1]:x"] {
             assert!(base_of(wrong).is_err(), "{wrong:?}");
         }
     }

@@ -261,7 +261,7 @@ impl Run {
         let lines = (batch.end - batch.start) as u64;
         let refused_whole = if is_open { Answer::Unknown } else { Answer::Refused };
         match status.as_u16() {
-            200..=299 => {
+            204 => {
                 self.settle(batch.start, batch.end, Answer::Acknowledged);
                 self.progress.acknowledged.fetch_add(lines, Relaxed);
             }

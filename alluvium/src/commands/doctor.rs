@@ -5,7 +5,7 @@
 //! crash leaves behind (a torn tail, files that no manifest names) is told, but is no damage: the next start tidies it up.
 
 use std::fmt::Display;
-use std::io::{self, Write};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -17,6 +17,7 @@ use storage::manifest;
 use storage::parquet_file::ParquetFiles;
 use storage::wal;
 
+use super::say;
 use crate::exit::Exit;
 use crate::print::thousands;
 
@@ -51,9 +52,7 @@ pub(super) fn run(args: &DoctorArgs) -> anyhow::Result<()> {
     }
     visit.bar.finish_and_clear();
     let found = visit.found;
-    let mut out = io::stdout();
-    writeln!(
-        out,
+    let summary = format!(
         "{} logs with {} records, {} manifests, {} Parquet files with {} rows: {}",
         logs.len(),
         thousands(found.records),
@@ -61,7 +60,8 @@ pub(super) fn run(args: &DoctorArgs) -> anyhow::Result<()> {
         thousands(found.files),
         thousands(found.rows),
         if found.damaged == 0 { "no damage".to_owned() } else { format!("{} DAMAGED", found.damaged) }
-    )?;
+    );
+    say(io::stdout(), &summary)?;
     match found.damaged {
         0 => Ok(()),
         n => Err(Exit::Failed(format!("{n} damaged: what is named above is not served; restore it from a replica or a backup")).into()),
@@ -143,11 +143,11 @@ impl Visit {
         // The error names its file already in most cases; the place is repeated where it does not.
         let text = error.to_string();
         let text = if text.contains(&*path.to_string_lossy()) { text } else { format!("{}: {text}", path.display()) };
-        self.bar.suspend(|| writeln!(io::stdout(), "damaged  {text}"))
+        self.bar.suspend(|| say(io::stdout(), &format!("damaged  {text}")))
     }
 
     fn note(&self, path: &Path, text: String) -> io::Result<()> {
-        self.bar.suspend(|| writeln!(io::stdout(), "note     {}: {text}", path.display()))
+        self.bar.suspend(|| say(io::stdout(), &format!("note     {}: {text}", path.display())))
     }
 }
 

@@ -227,6 +227,14 @@ async fn interruptible<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyh
     }
 }
 
+/// Prints a line of a command whose exit code counts for more than its words: a reader that has gone away is no reason to end.
+fn say(mut out: impl Write, line: &str) -> std::io::Result<()> {
+    match writeln!(out, "{line}") {
+        Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(()),
+        said => said,
+    }
+}
+
 /// Prints why a command failed and gives its exit code.
 fn report(error: &anyhow::Error) -> ExitCode {
     let Some(code) = exit_code(error) else { return ExitCode::SUCCESS };

@@ -14,6 +14,7 @@ use flate2::write::GzEncoder;
 use indicatif::{ProgressBar, ProgressState, ProgressStyle};
 use simulator::{Ended, Fleet, FleetOptions, KindName, Ledger, Progress, Report, SendError, SendOptions, Verdict};
 
+use super::say;
 use crate::client;
 use crate::config::Span;
 use crate::exit::Exit;
@@ -149,14 +150,6 @@ pub(super) async fn run(args: SimulateArgs) -> anyhow::Result<()> {
     done
 }
 
-/// A line for whoever reads the output: that nobody does any more changes neither the run nor how it ended.
-fn say(mut out: impl Write, line: &str) -> io::Result<()> {
-    match writeln!(out, "{line}") {
-        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
-        said => said,
-    }
-}
-
 async fn simulate(args: SimulateArgs, progress: Arc<Progress>) -> anyhow::Result<()> {
     let fleet = FleetOptions {
         devices: args.devices,
@@ -215,10 +208,10 @@ async fn simulate(args: SimulateArgs, progress: Arc<Progress>) -> anyhow::Result
     if let Some(error) = ended_early {
         return Err(error);
     }
-    kept?;
     if verdict.is_some_and(|v| !v.holds()) {
         return Err(Exit::Failed("what was read back is not what was acknowledged: see the line above".to_owned()).into());
     }
+    kept?;
     match (report.acknowledged, report.refused, report.unknown) {
         (_, 0, 0) => Ok(()),
         (0, refused, 0) => Err(Exit::Failed(format!("all {} lines were refused", thousands(refused))).into()),
@@ -242,10 +235,10 @@ impl ReportFile {
     }
 
     fn keep(mut self, report: &Report) -> anyhow::Result<()> {
-        let text = serde_json::to_string_pretty(report)? + "\n";
+        let text = serde_json::to_string_pretty(report)?;
         // A pipe and a device have no length.
         let emptied = if self.path.is_file() { self.file.set_len(0) } else { Ok(()) };
-        let written = emptied.and_then(|()| self.file.write_all(text.as_bytes()));
+        let written = emptied.and_then(|()| say(&self.file, &text));
         written.with_context(|| format!("could not write {}", self.path.display()))?;
         self.is_new = false;
         Ok(())

@@ -141,7 +141,7 @@ fn kill_9_keeps_every_acknowledged_row() {
 }
 
 #[test]
-fn a_reader_of_damage_that_goes_away_is_no_error_either() {
+fn damage_is_exit_code_1_though_nobody_reads_of_it() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     RunningNode::start(dir.path(), &[]).terminate();
     std::fs::remove_file(dir.path().join("identity")).expect("it is there");
@@ -150,7 +150,7 @@ fn a_reader_of_damage_that_goes_away_is_no_error_either() {
     let (reader, writer) = std::io::pipe().expect("a pipe");
     drop(reader);
     let output = doctor().stdout(writer).stderr(Stdio::piped()).spawn().expect("the program starts").wait_with_output().expect("it ends");
-    assert_eq!((output.status.code(), String::from_utf8_lossy(&output.stderr).as_ref()), (Some(0), ""));
+    assert!(output.status.code() == Some(1) && output.stderr.starts_with(b"error: 1 damaged"), "{output:?}");
 }
 
 #[test]

@@ -85,16 +85,56 @@ fn lines_behind_an_unfinished_string_are_stored_as_it_is_told() {
 
 #[test]
 fn a_query_whose_rows_nobody_reads_can_be_ended() {
+    use rustix::process::{Pid, Signal, kill_process};
     let dir = tempfile::tempdir().expect("a temporary directory");
     let node = RunningNode::start(dir.path(), &[]);
-    let mut sql = alluvium(&["sql", "--url", &node.url, "SELECT * FROM generate_series(1, 3000000)"]);
-    let mut sql = sql.stdout(Stdio::piped()).spawn().expect("the program starts");
-    // It stays open: the program waits for a reader.
-    let mut rows = sql.stdout.take().expect("piped");
-    rows.read_exact(&mut [0; 10]).expect("rows come");
-    rustix::process::kill_process(rustix::process::Pid::from_child(&sql), rustix::process::Signal::TERM).expect("it runs");
-    assert_eq!(sql.wait().expect("it ends").code(), None, "the signal has killed it");
-    drop(rows);
+    // SIGTERM kills it.
+    for (signal, code) in [(Signal::TERM, None), (Signal::INT, Some(130))] {
+        let mut sql = alluvium(&["sql", "--url", &node.url, "SELECT * FROM generate_series(1, 3000000)"]);
+        let mut sql = sql.stdout(Stdio::piped()).spawn().expect("the program starts");
+        // It stays open: the program waits for a reader.
+        let mut rows = sql.stdout.take().expect("piped");
+        rows.read_exact(&mut [0; 10]).expect("rows come");
+        kill_process(Pid::from_child(&sql), signal).expect("it runs");
+        assert_eq!(sql.wait().expect("it ends").code(), code);
+        drop(rows);
+    }
+}
+
+#[test]
+fn a_script_that_is_not_run_to_its_end_says_so() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let node = RunningNode::start(dir.path(), &[]);
+    let (reader, writer) = std::io::pipe().expect("a pipe");
+    drop(reader);
+    let unread = alluvium(&["sql", "--url", &node.url, "SELECT 1; FLUSH"]).stdout(writer).output().expect("the program starts");
+    assert!(unread.status.code() == Some(4) && String::from_utf8_lossy(&unread.stderr).contains("1 of 2 statements"), "{unread:?}");
+    let swallowed = run_with_input(&["sql", "--url", &node.url], "\u{feff}SELECT 1 AS n; /* oops\nFLUSH;");
+    assert_eq!((swallowed.code, swallowed.out.as_str()), (1, "n\n1\n"), "{swallowed:#?}");
+}
+
+#[test]
+fn a_query_that_fails_behind_its_first_rows_says_why() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let node = RunningNode::start(dir.path(), &[]);
+    let ran = node.ask(&["sql", "SELECT 1 / (300000 - value) FROM generate_series(1, 400000)"]);
+    assert!(ran.code == 1 && ran.err.contains("the answer broke off") && ran.err.contains("zero"), "{}", ran.err);
+}
+
+#[test]
+fn a_server_that_is_silent_has_no_more_time_than_the_query() {
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let ran = run(&["sql", "--timeout", "1ms", "--url", &silent.local_addr().expect("an address").to_string(), "SELECT 1"]);
+    assert!(ran.code == 3 && ran.err.contains("within --timeout"), "{ran:#?}");
+}
+
+#[test]
+fn the_page_of_a_stranger_is_no_acknowledgement() {
+    let page = || server(vec![b"HTTP/1.1 200 OK\r\ncontent-length: 6\r\n\r\nlog in".to_vec()]);
+    let ran = run_with_input(&["write", "--url", &page()], "m v=1 1\n");
+    assert!(ran.code == 1 && ran.err.contains("answers 200 OK") && !ran.err.contains("stored 1"), "{ran:#?}");
+    let ran = run(&["simulate", "--points", "1", "--url", &page()]);
+    assert!(ran.code == 1 && ran.err.contains("first refusal"), "{ran:#?}");
 }
 
 #[test]

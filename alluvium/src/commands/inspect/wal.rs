@@ -2,7 +2,6 @@
 //!
 //! A log that a node writes to may look damaged to who reads it meanwhile. Real damage stays where it is, so only that is told.
 
-use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -12,6 +11,7 @@ use storage::wal::{self, LogSurvey};
 
 use crate::commands::doctor::logs_in;
 use crate::commands::rows::{self, Format};
+use crate::commands::say;
 use crate::exit::Exit;
 
 const SHOWN: [&str; 8] = ["segment", "first", "last", "records", "marks", "used_bytes", "bytes", "state"];
@@ -49,12 +49,13 @@ pub(super) fn run(args: &WalArgs) -> anyhow::Result<()> {
         damage.extend(survey.damage);
     }
     anyhow::ensure!(!rows.is_empty() || !damage.is_empty(), "there is no segment of a log in {}", args.path.display());
-    rows::print(&mut std::io::stdout().lock(), Format::or_usual(args.format), &SHOWN, &SPARE, &rows)?;
+    // Damage counts for more than a reader that has gone away.
+    let printed = rows::print(&mut std::io::stdout().lock(), Format::or_usual(args.format), &SHOWN, &SPARE, &rows);
     for error in &damage {
-        writeln!(std::io::stderr(), "damaged  {error}")?;
+        say(std::io::stderr(), &format!("damaged  {error}"))?;
     }
     match damage.len() {
-        0 => Ok(()),
+        0 => printed,
         n => Err(Exit::Failed(format!("{n} of {} logs are damaged", logs.len())).into()),
     }
 }

@@ -11,7 +11,8 @@ use anyhow::Context;
 use arrow::array::RecordBatch;
 use arrow::buffer::Buffer;
 use arrow::ipc::reader::StreamDecoder;
-use http::HeaderMap;
+use arrow::util::display::array_value_to_string;
+use http::{HeaderMap, Response};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 
@@ -21,6 +22,9 @@ use crate::print::{MOST_ROWS_DRAWN, Sheet, terminal_width, thousands};
 
 /// Rows that a table outside of a terminal holds; more are for the other formats.
 const MOST_ROWS_PIPED: usize = 100_000;
+
+/// How long a node may take to say why an answer broke off.
+const WHY_WITHIN: Duration = Duration::from_secs(5);
 
 /// How an answer is to be printed.
 #[derive(Clone, Copy, Debug)]
@@ -79,6 +83,24 @@ pub(in crate::commands) async fn ask(client: &Client, sql: &str, look: Look, out
     let started = Instant::now();
     let format = if look.format == Format::Table { Format::Arrow } else { look.format };
     let answer = client.sql(sql, format.name()).await?;
+    let id = answer.headers().get("alluvium-query-id").and_then(|id| id.to_str().ok()?.parse().ok());
+    match (print(answer, look, out, started).await, id) {
+        (Err(error), Some(id)) if error.is::<hyper::Error>() => match why_failed(client, id).await {
+            Some(why) => Err(anyhow::anyhow!("the answer broke off: {why}")),
+            None => Err(error),
+        },
+        (printed, _) => printed,
+    }
+}
+
+/// Why a query has failed whose answer had begun, if its node says so: HTTP has no other way to tell than to break off.
+async fn why_failed(client: &Client, id: u64) -> Option<String> {
+    let sql = format!("SELECT error FROM system.queries WHERE query_id = {id} AND error IS NOT NULL");
+    let batches = tokio::time::timeout(WHY_WITHIN, rows_of(client, &sql)).await.ok()?.ok()?;
+    array_value_to_string(batches.iter().find(|batch| batch.num_rows() > 0)?.columns().first()?, 0).ok()
+}
+
+async fn print(answer: Response<Incoming>, look: Look, out: &mut impl Write, started: Instant) -> anyhow::Result<Answered> {
     let (parts, mut body) = answer.into_parts();
     let mut told = Told::default();
     told.hear(&parts.headers);

@@ -9,11 +9,14 @@ mod typed_ahead;
 use std::io::{IsTerminal, Read, Write};
 
 use clap::Args;
+use tokio::runtime::Runtime;
+use tokio::signal::unix::{SignalKind, signal};
 
 pub(super) use self::ask::{Look, ask};
 use super::rows::Format;
 use crate::client::{Client, ServerArgs};
 use crate::config::Span;
+use crate::exit::Exit;
 
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  alluvium sql 'SELECT * FROM phone LIMIT 5'\n  \
@@ -57,21 +60,40 @@ pub(super) fn run(args: SqlArgs) -> anyhow::Result<()> {
         }
     };
     let look = Look { format, expanded: false };
-    let statements = statement::split(&script);
+    let statements = statement::split(script.strip_prefix('\u{feff}').unwrap_or(&script));
     if statements.is_empty() {
-        return Err(crate::exit::Exit::Usage("there is no query: give one, such as 'SELECT 1'".to_owned()).into());
+        return Err(Exit::Usage("there is no query: give one, such as 'SELECT 1'".to_owned()).into());
     }
     if statements.len() > 1 && matches!(format, Format::Parquet | Format::Arrow) {
         let (name, several) = (format.name(), statements.len());
         let why = format!("{name} holds one answer, and there are {several} statements: ask them one by one, or take csv, json or jsonl");
-        return Err(crate::exit::Exit::Usage(why).into());
+        return Err(Exit::Usage(why).into());
     }
-    for sql in statements {
-        let mut out = std::io::stdout().lock();
-        let answered = runtime.block_on(shell::cancellable(ask(&client, sql, look, &mut out)))?;
-        if format == Format::Table {
-            writeln!(std::io::stderr(), "{answered}")?;
+    end_at_ctrl_c(&runtime)?;
+    for (done, sql) in statements.iter().enumerate() {
+        let told = runtime.block_on(ask(&client, sql, look, &mut std::io::stdout().lock())).and_then(|answered| match format {
+            Format::Table => Ok(writeln!(std::io::stderr(), "{answered}")?),
+            _ => Ok(()),
+        });
+        match told {
+            Err(error) if super::exit_code(&error).is_none() && done + 1 < statements.len() => {
+                let (run, all) = (done + 1, statements.len());
+                return Err(Exit::Partly(format!("nobody reads the answers any more: only {run} of {all} statements were run")).into());
+            }
+            told => told?,
         }
     }
+    Ok(())
+}
+
+/// Has Ctrl-C end the program, also while it waits for the reader of its rows. Its connections close, and the server cancels what they asked.
+fn end_at_ctrl_c(runtime: &Runtime) -> std::io::Result<()> {
+    let _within = runtime.enter();
+    let mut interrupts = signal(SignalKind::interrupt())?;
+    runtime.spawn(async move {
+        interrupts.recv().await;
+        // Without a word: standard error may go to the same reader.
+        std::process::exit(Exit::Interrupted.code().into());
+    });
     Ok(())
 }

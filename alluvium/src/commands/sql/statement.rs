@@ -38,7 +38,8 @@ fn has_words(text: &str) -> bool {
     std::iter::from_fn(|| scanner.next_plain()).any(|(_, byte)| !byte.is_ascii_whitespace())
 }
 
-/// Walks over the bytes outside of comments; a string or a quoted name counts as its opening quote.
+/// Walks over the bytes outside of comments; a string or a quoted name counts as its opening quote. A comment that never
+/// ends counts too: it has swallowed statements, and the server is to say so.
 struct Scanner<'a> {
     bytes: &'a [u8],
     at: usize,
@@ -55,7 +56,7 @@ impl<'a> Scanner<'a> {
                     self.skip_escaped();
                     return Some((at, byte));
                 }
-                (b'\'' | b'"', _) => {
+                (b'\'' | b'"' | b'`', _) => {
                     // A doubled quote inside closes and opens again, which comes to the same.
                     self.skip_past(&[byte]);
                     return Some((at, byte));
@@ -68,7 +69,11 @@ impl<'a> Scanner<'a> {
                     return Some((at, byte));
                 }
                 (b'-', Some(b'-')) => self.skip_past(b"\n"),
-                (b'/', Some(b'*')) => self.skip_comment(),
+                (b'/', Some(b'*')) => {
+                    if !self.skip_comment() {
+                        return Some((at, byte));
+                    }
+                }
                 _ => return Some((at, byte)),
             }
         }
@@ -105,8 +110,8 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    /// From the second byte of `/*` to behind the end of the comment, which may have others inside.
-    fn skip_comment(&mut self) {
+    /// From the second byte of `/*` to behind the end of the comment, which may have others inside; whether it has an end.
+    fn skip_comment(&mut self) -> bool {
         self.at += 1;
         let mut depth = 1;
         while depth > 0 {
@@ -120,10 +125,11 @@ impl<'a> Scanner<'a> {
                     2
                 }
                 Some([_, ..]) => 1,
-                _ => return,
+                _ => return false,
             };
             self.at += step;
         }
+        true
     }
 
     fn skip_past(&mut self, end: &[u8]) {
@@ -153,6 +159,8 @@ mod tests {
             ("SELECT $$a;b$$ AS z; x", vec!["SELECT $$a;b$$ AS z", "x"]),
             ("SELECT $ö1$a;$$;$ö1$; x", vec!["SELECT $ö1$a;$$;$ö1$", "x"]),
             ("SELECT $1; SELECT a$$; x", vec!["SELECT $1", "SELECT a$$", "x"]),
+            ("SELECT 1 AS `a;b`; x", vec!["SELECT 1 AS `a;b`", "x"]),
+            ("x; /* oops\ny;", vec!["x", "/* oops\ny;"]),
             ("SELECT $$a;", vec!["SELECT $$a;"]),
         ] {
             assert_eq!(split(script), statements, "{script:?}");

@@ -198,7 +198,8 @@ impl Sender<'_> {
             let answered = tokio::time::timeout(LONGEST_ANSWER, sent).await;
             self.was_there |= !matches!(answered, Ok(Err(client::Error::Unreachable { .. })));
             let error = match answered {
-                Ok(Ok(_)) => return Ok(()),
+                Ok(Ok(answer)) if answer.status() == StatusCode::NO_CONTENT => return Ok(()),
+                Ok(Ok(answer)) => client::Error::Stranger { url: self.client.url().to_owned(), status: answer.status() },
                 Ok(Err(error)) => error,
                 Err(_) => client::Error::Broke { url: self.client.url().to_owned(), why: "it does not answer".to_owned() },
             };
