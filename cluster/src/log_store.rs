@@ -18,11 +18,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use futures::Stream;
 use http::HeaderValue;
-use model::{LogIndex, ReplicaId, Term, Timestamp};
+use model::{FieldColumn, LogIndex, PointBatch, ReplicaId, Term, Timestamp};
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::{EntryPayload, OptionalSend};
 use parking_lot::Mutex;
-use storage::entry::Entry;
+use storage::entry::{Entry, WritePart};
 use storage::wal::{NewRecord, Wal, WalOptions, WalReader, WalRoom};
 use tokio::sync::watch;
 use tracing::Span;
@@ -37,6 +37,10 @@ use crate::{Error, Result, trace};
 const READ_BYTES: usize = 4 << 20;
 /// Bytes of the newest entries kept at hand. More than may be in flight at once, so that apply finds them.
 const RECENT_BYTES: usize = 8 << 20;
+/// Bytes that these may take as they were proposed, beyond their rows: of writes of one line that is many times more than the rows.
+const RECENT_OVERHEAD_BYTES: usize = 2 << 20;
+/// So many are kept whatever their overhead: they may have yet to be applied.
+const RECENT_ENTRIES: usize = 4;
 /// Entries among which the last write is looked for: elections and upkeep make fewer between two writes.
 const NEWEST_ENTRIES: u64 = 64;
 
@@ -92,6 +96,7 @@ impl Failures {
 struct Recent {
     entries: VecDeque<RaftEntry>,
     bytes: usize,
+    overhead: usize,
     last: Option<LogId>,
 }
 
@@ -102,12 +107,18 @@ impl Recent {
         }
         self.last = Some(entry.log_id);
         self.bytes += bytes_of(&entry);
+        self.overhead += overhead_of(&entry);
         self.entries.push_back(entry);
-        while self.bytes > RECENT_BYTES
+        while (self.bytes > RECENT_BYTES || (self.overhead > RECENT_OVERHEAD_BYTES && self.entries.len() > RECENT_ENTRIES))
             && let Some(oldest) = self.entries.pop_front()
         {
-            self.bytes -= bytes_of(&oldest);
+            self.uncount(&oldest);
         }
+    }
+
+    fn uncount(&mut self, entry: &RaftEntry) {
+        self.bytes -= bytes_of(entry);
+        self.overhead -= overhead_of(entry);
     }
 
     /// Entries from `start` on to before `end`, if the first of them is at hand.
@@ -129,20 +140,14 @@ impl Recent {
     /// Lets go of entries before `index`. That may be beyond the end (a snapshot was installed): what comes then does not
     /// follow on what was here.
     fn forget_before(&mut self, index: u64) {
-        while let Some(oldest) = self.entries.front()
-            && oldest.log_id.index < index
-        {
-            self.bytes -= bytes_of(oldest);
-            self.entries.pop_front();
+        while let Some(oldest) = self.entries.pop_front_if(|oldest| oldest.log_id.index < index) {
+            self.uncount(&oldest);
         }
     }
 
     fn forget_from(&mut self, from: u64) {
-        while let Some(newest) = self.entries.back()
-            && newest.log_id.index >= from
-        {
-            self.bytes -= bytes_of(newest);
-            self.entries.pop_back();
+        while let Some(newest) = self.entries.pop_back_if(|newest| newest.log_id.index >= from) {
+            self.uncount(&newest);
         }
     }
 }
@@ -152,6 +157,17 @@ pub(crate) fn bytes_of(entry: &RaftEntry) -> usize {
         EntryPayload::Normal(proposal) => proposal.bytes().len(),
         EntryPayload::Blank | EntryPayload::Membership(_) => 0,
     }
+}
+
+/// Memory of what holds an entry's rows, however few they are.
+fn overhead_of(entry: &RaftEntry) -> usize {
+    let EntryPayload::Normal(proposal) = &entry.payload else { return 0 };
+    let Content::Shard(Entry::Write(parts)) = proposal.content() else { return 0 };
+    let of_part = |part: &WritePart| {
+        let columns: usize = part.batches.iter().map(|batch| batch.columns.capacity()).sum();
+        size_of::<WritePart>() + part.batches.capacity() * size_of::<PointBatch>() + columns * size_of::<FieldColumn>()
+    };
+    parts.iter().map(of_part).sum()
 }
 
 /// The one further on in the log: a tail that a newer term has replaced may have the higher term and end before it.
@@ -560,6 +576,27 @@ mod tests {
             assert_eq!(found.log.last(), Some(appended), "seed {seed}");
         }
         drop(release);
+    }
+
+    #[test]
+    fn writes_of_one_line_are_at_hand_for_the_memory_that_they_take() {
+        let kept = |parts: usize| {
+            let batches = vec![PointBatch::new(model::TableId(1), 1)];
+            let (arrived, range_version, retry_window) = (Timestamp(0), model::Epoch(0), storage::entry::RetryWindow::Recent);
+            let part = WritePart { origin: 1, sequence: 1, arrived, range_version, retry_window, batches };
+            let proposal = crate::group::Proposal::shard(Bytes::new(), Entry::Write(vec![part; parts]));
+            let mut recent = Recent::default();
+            for index in 0..100 {
+                recent.push(RaftEntry { log_id: log_id(Term(1), LogIndex(index)), payload: EntryPayload::Normal(proposal.clone()) });
+            }
+            let kept = recent.entries.len();
+            recent.forget_from(99);
+            recent.forget_before(99);
+            assert_eq!(recent.overhead, 0);
+            kept
+        };
+        let tenth = RECENT_OVERHEAD_BYTES / 10 / (size_of::<WritePart>() + size_of::<PointBatch>());
+        assert_eq!([1, tenth, 11 * tenth].map(kept), [100, 10, RECENT_ENTRIES]);
     }
 
     #[test]
