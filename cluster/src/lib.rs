@@ -23,7 +23,7 @@
 //! | `split`, `moves` | one range becoming two; what is and was on its way |
 //! | [`peer`], `network`, `switchboard` | what nodes say to each other; raft's part of it; who a request is put through to |
 //! | `group`, `log_store`, `log_record`, `state_machine` | raft's types, its log in `storage::wal`, its entries applied |
-//! | `recover` | giving up replicas that are gone for ever, on an operator's word |
+//! | `recover`, `pauses` | giving up replicas that are gone for ever, on an operator's word; not by what was found before a pause |
 //! | `status` | what the nodes tell of their shards |
 //! | `dead_leaders` | which leaders have ended, sooner than their silence tells |
 //! | `blocking`, `watchdog` | work that waits for the disk; a disk that hangs |
@@ -64,6 +64,7 @@ pub mod nodes;
 mod open;
 mod options;
 mod outbox;
+mod pauses;
 pub mod peer;
 mod pieces;
 mod placement;

@@ -39,6 +39,7 @@ use crate::log_store::Log;
 use crate::metadata::command::Command;
 use crate::network::votes_though_emptied;
 use crate::node::Cluster;
+use crate::pauses::{PAUSE, unless_paused};
 use crate::peer::Lane;
 use crate::placement;
 use crate::replica::Replica;
@@ -118,27 +119,31 @@ impl Cluster {
         }
         let silent = state.nodes.values().filter(|node| !node.given_up && !answers.contains_key(&node.id)).map(|node| node.id);
         let silent: BTreeSet<NodeId> = silent.filter(|node| keepers.contains(node) || lost.contains(node)).collect();
-        // An answer may be late, and who has yet to open its replica gives none. Who is given up stops for ever.
-        let reached = join_all(silent.iter().map(|&node| async move { self.is_surely_there(node).await.then_some(node) })).await;
-        if let Some(node) = reached.into_iter().flatten().next() {
-            let why =
-                "it is there and has yet to say what it has of the shard: nothing is given up; try again, or stop it if it never does";
-            return Err(Error::PeerFailed { node: name(&node), why: why.to_owned() });
-        }
-        let node = match goes_on {
-            Some(node) => node,
-            None => {
-                let stopped = answers.iter().find_map(|(node, answer)| Some((*node, answer.stopped.clone()?)));
-                if let Some((node, why)) = stopped {
-                    return Err(Error::OnlyStopped { shard, node: name(&node), why });
-                }
-                self.emptiest(&answers, &placement.replicas).ok_or(Error::NoLeader { shard })?
+        let giving_up = async {
+            // An answer may be late, and who has yet to open its replica gives none. Who is given up stops for ever.
+            let reached = join_all(silent.iter().map(|&node| async move { self.is_surely_there(node).await.then_some(node) })).await;
+            if let Some(node) = reached.into_iter().flatten().next() {
+                let why =
+                    "it is there and has yet to say what it has of the shard: nothing is given up; try again, or stop it if it never does";
+                return Err(Error::PeerFailed { node: name(&node), why: why.to_owned() });
             }
+            let node = match goes_on {
+                Some(node) => node,
+                None => {
+                    let stopped = answers.iter().find_map(|(node, answer)| Some((*node, answer.stopped.clone()?)));
+                    if let Some((node, why)) = stopped {
+                        return Err(Error::OnlyStopped { shard, node: name(&node), why });
+                    }
+                    self.emptiest(&answers, &placement.replicas).ok_or(Error::NoLeader { shard })?
+                }
+            };
+            tracing::warn!(%shard, lost = ?lost.iter().map(name).collect::<Vec<_>>(), node = name(&node), "lost replicas are given up");
+            for &node in silent.intersection(&lost) {
+                self.metadata.decide(Command::GiveUp { node }).await.map_err(metadata_first)?;
+            }
+            Ok(node)
         };
-        tracing::warn!(%shard, lost = ?lost.iter().map(name).collect::<Vec<_>>(), node = name(&node), "lost replicas are given up");
-        for &node in silent.intersection(&lost) {
-            self.metadata.decide(Command::GiveUp { node }).await.map_err(metadata_first)?;
-        }
+        let node = unless_paused(PAUSE, giving_up).await?;
         if splitting.is_none() && placement.replicas != [node] {
             self.place(shard, placement.replicas.clone(), vec![node]).await.map_err(metadata_first)?;
         }

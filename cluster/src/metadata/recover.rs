@@ -40,6 +40,7 @@ use crate::identity::Identity;
 use crate::log_store::{LogStore, ToldOfFailures};
 use crate::node::Cluster;
 use crate::nodes::NodeInfo;
+use crate::pauses::{PAUSE, unless_paused};
 use crate::peer::{Lane, Peers};
 use crate::recover::{choose, go_on_alone};
 use crate::start::{METADATA_SEGMENT_BYTES, founding_replica};
@@ -86,12 +87,16 @@ impl Cluster {
         }
         let node = choice.goes_on.ok_or_else(|| Error::NoMetadataLeader { why: "no node in reach is a member of it".to_owned() })?;
         let lost: Vec<NodeId> = choice.voters.difference(&choice.left).copied().collect();
-        for &node in &lost {
-            if self.is_surely_there(node).await {
-                let why = "it is there and does not say what it has of the metadata: it is not given up".to_owned();
-                return Err(Error::PeerFailed { node: node.to_string(), why });
+        let are_silent = async {
+            for &node in &lost {
+                if self.is_surely_there(node).await {
+                    let why = "it is there and does not say what it has of the metadata: it is not given up".to_owned();
+                    return Err(Error::PeerFailed { node: node.to_string(), why });
+                }
             }
-        }
+            Ok(())
+        };
+        unless_paused(PAUSE, are_silent).await?;
         let (names, name) = (names(&state, &lost), names(&state, &[node]).concat());
         tracing::warn!(lost = ?names, node = name, "the lost members of the metadata group are given up");
         let entry = match node == peers.me() {
