@@ -31,6 +31,8 @@ const MAX_MOVING: usize = 2;
 const MOVE_PATIENCE: Duration = Duration::from_secs(10);
 /// A node that was in reach within so long is only late.
 const LATE_FOR: Duration = Duration::from_secs(10);
+/// Of the time between two calls of the roll, so much at most counts as a node's silence: this one may have stood still.
+const SILENCE_A_ROLL: Duration = Duration::from_secs(10);
 /// Where a shard could not get on, no other is placed for so long.
 const AVOIDED_FOR: Duration = Duration::from_secs(3_600);
 
@@ -56,7 +58,9 @@ pub(crate) async fn keep(cluster: Weak<Cluster>) {
 /// What earlier looks saw.
 #[derive(Default)]
 struct Seen {
-    /// When a node was last in reach; of one that never was, when it was asked first.
+    /// When the roll was called last.
+    called: Option<Instant>,
+    /// When a node was last in reach; of one that never was, when it was asked first. Later by the time in which nobody listened.
     reached: BTreeMap<NodeId, Instant>,
     /// The nodes that did not answer when they were asked last.
     silent: BTreeSet<NodeId>,
@@ -71,6 +75,12 @@ struct Seen {
 }
 
 impl Seen {
+    /// Takes note that the roll was called.
+    fn note_called(&mut self, at: Instant) {
+        let unheard = self.called.replace(at).map_or(Duration::ZERO, |before| (at - before).saturating_sub(SILENCE_A_ROLL));
+        self.reached.values_mut().for_each(|reached| *reached += unheard);
+    }
+
     /// Those of some nodes that should get no replicas, the most promising first: each has its turn, and who rests comes last.
     fn avoided_of(&self, nodes: &[NodeId]) -> Vec<NodeId> {
         let failed = |node: &NodeId| self.avoided.get(node).filter(|at| at.elapsed() < AVOIDED_FOR);
@@ -163,6 +173,7 @@ impl Cluster {
         let asked = seen.turns.nodes(state);
         let answers = join_all(asked.into_iter().map(|node| async move { (node, self.rests_at(node).await) })).await;
         let at = Instant::now();
+        seen.note_called(at);
         for &(node, rests) in &answers {
             match rests {
                 Some(true) => seen.resting.insert(node),
@@ -183,7 +194,7 @@ impl Cluster {
             let state = if reached && info.state == NodeState::Gone && !info.given_up {
                 tracing::info!(node = info.name, "a node that was taken to be gone is back");
                 NodeState::Active
-            } else if !reached && info.state != NodeState::Gone && seen.reached[&node].elapsed() >= self.gone_after() {
+            } else if !reached && info.state != NodeState::Gone && at - seen.reached[&node] >= self.gone_after() {
                 tracing::warn!(node = info.name, roles = %info.roles, "a node is taken to be gone: it was out of reach for too long");
                 NodeState::Gone
             } else {
@@ -287,5 +298,22 @@ impl Cluster {
             self.metadata.decide(Command::Place { shard, were, replicas, asked }).await?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_hour_in_which_this_node_stood_still_is_no_silence_of_others() {
+        let (node, began) = (NodeId(1), Instant::now());
+        let mut seen = Seen { called: Some(began), reached: BTreeMap::from([(node, began)]), ..Seen::default() };
+        let mut silence_at = |seconds| {
+            let at = began + Duration::from_secs(seconds);
+            seen.note_called(at);
+            (at - seen.reached[&node]).as_secs()
+        };
+        assert_eq!([1, 2, 3_602, 3_603].map(&mut silence_at), [1, 2, 12, 13]);
     }
 }
