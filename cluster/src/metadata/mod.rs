@@ -22,6 +22,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::FutureExt;
 use futures::future::join_all;
 use model::NodeId;
 use model::schema::NewColumn;
@@ -93,6 +94,8 @@ pub(crate) struct Metadata {
     published: Arc<Published>,
     waiting: Mutex<Waiting>,
     refreshes: Refreshes,
+    /// Asking all others whether they show what this node does.
+    rounds: Refreshes,
     save_asked: AtomicU64,
     /// The state as text, and one above the last entry that it covers, while somebody is being sent it.
     encoded: tokio::sync::Mutex<Option<(u64, Weak<[u8]>)>>,
@@ -126,6 +129,7 @@ impl Metadata {
             published,
             waiting: Mutex::default(),
             refreshes: Refreshes::default(),
+            rounds: Refreshes::default(),
             save_asked: AtomicU64::new(0),
             encoded: tokio::sync::Mutex::default(),
         })
@@ -456,7 +460,14 @@ impl Metadata {
     }
 
     /// Returns when all other nodes show what this one does. One that is out of reach, or takes too long, is told of in the log.
+    ///
+    /// All who wait together share one round: each answer has the last entry, which has the commands of all of them.
     pub(crate) async fn shown_everywhere(&self) {
+        // A round does not fail.
+        let _ = self.rounds.since_now(self.ask_everywhere().map(Ok)).await;
+    }
+
+    async fn ask_everywhere(&self) {
         let Some(peers) = &self.peers else { return };
         let state = self.state().clone();
         // A node answers once it shows more than that, or after `follow::PATIENCE`, which is longer.
