@@ -11,9 +11,10 @@
 //! What else clients ask has doors of its own, `databases.rs` and `influxql/http.rs`, which refuse as this one does.
 
 use std::error::Error as StdError;
+use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use axum::Router;
 use axum::body::Body;
@@ -38,6 +39,7 @@ use crate::influxql::http::query;
 use crate::line_protocol::BYTE_ORDER_MARK;
 use crate::request::{Dialect, WriteRequest};
 use crate::request_id::RequestId;
+use crate::warnings::Warnings;
 use crate::write::Written;
 
 /// The header of a client that wants its retries to store nothing twice.
@@ -48,6 +50,9 @@ const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 const DISCARDED_BYTES: usize = 512 << 20;
 /// For how long.
 const DISCARDING: Duration = Duration::from_secs(30);
+
+/// Of the process, as its log is.
+static WARNINGS: Warnings = Warnings::new();
 
 /// All routes of this crate.
 pub fn router(ingest: Arc<Ingest>) -> Router {
@@ -164,9 +169,11 @@ fn refused(asked: &WriteRequest<'_>, written: &Written, id: RequestId) -> Respon
 /// The answer to a request that was not carried out; `what` names it in the log, such as `a write`.
 pub(crate) fn refusal(what: &str, dialect: Dialect, error: &Error, id: RequestId) -> Response {
     let (status, code) = status_of(error);
-    match level_of(error) {
-        Level::ERROR => tracing::error!(request_id = %id, %error, "{what} failed"),
-        Level::WARN => tracing::warn!(request_id = %id, %error, "{what} must be sent again"),
+    let level = level_of(error);
+    let left_out = if level == Level::DEBUG { None } else { WARNINGS.may_tell(Instant::now()) };
+    match (level, left_out.map(NonZeroU64::new)) {
+        (Level::ERROR, Some(left_out)) => tracing::error!(request_id = %id, %error, left_out, "{what} failed"),
+        (Level::WARN, Some(left_out)) => tracing::warn!(request_id = %id, %error, left_out, "{what} must be sent again"),
         _ => tracing::debug!(request_id = %id, %error, "{what} was refused"),
     }
     let message = error.to_string();

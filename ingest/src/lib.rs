@@ -15,6 +15,7 @@
 //! | `route` | batches to one part per shard |
 //! | [`answer`] | the words of errors, as each kind of client expects them |
 //! | [`refused`] | the last refused lines, for `system.refused_lines` |
+//! | `warnings` | how many refusals a second the log is told of |
 //! | `influxql` | the few InfluxQL statements that clients send |
 //! | [`error`], [`metrics`] | why a request was not carried out; figures |
 //!
@@ -35,6 +36,7 @@ pub mod refused;
 pub mod request;
 pub mod request_id;
 mod route;
+mod warnings;
 pub mod write;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
