@@ -12,6 +12,7 @@ mod activity;
 mod answer;
 mod body;
 mod gate;
+mod handshakes;
 mod hosts;
 mod metrics;
 pub mod peers;
@@ -39,11 +40,11 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
-use tokio_rustls::TlsAcceptor;
 
 use self::activity::{Activity, LAST_HEAD, Verdict};
 use self::body::Pace;
 pub use self::gate::{Gate, Refusal};
+use self::handshakes::Handshakes;
 pub use self::hosts::Hosts;
 pub use self::metrics::Metrics;
 pub(crate) use self::refuse::{not_yet, other_method, refusal, status_of};
@@ -133,7 +134,7 @@ pub async fn serve(listener: TcpListener, doors: Doors, limits: Limits, mut clos
         .max_send_buf_size(HTTP2_SEND_BYTES)
         .max_header_list_size(HTTP2_HEAD_BYTES)
         .keep_alive_interval(HTTP2_PING);
-    let builder = Arc::new(builder);
+    let (builder, handshakes) = (Arc::new(builder), Arc::new(Handshakes::new()));
     let free = Arc::new(Semaphore::new(limits.connections as usize));
     // While new clients are turned away, whoever asks nothing holds a place for a moment only.
     let full = Limits { idle: limits.idle.min(limits.head), ..limits.clone() };
@@ -162,6 +163,7 @@ pub async fn serve(listener: TcpListener, doors: Doors, limits: Limits, mut clos
                     free: free.clone(),
                     beyond,
                     builder: builder.clone(),
+                    handshakes: handshakes.clone(),
                     closed: closed.clone(),
                 };
                 let task = tokio::spawn(async move {
@@ -209,6 +211,7 @@ struct Connection {
     /// The cap, if this connection is beyond it.
     beyond: Option<u32>,
     builder: Arc<auto::Builder<TokioExecutor>>,
+    handshakes: Arc<Handshakes>,
     closed: watch::Receiver<Option<Instant>>,
 }
 
@@ -221,7 +224,7 @@ impl Connection {
         let Some(tls) = self.doors.tls.clone() else { return self.talk(stream, |stream| stream, peer).await };
         let mut closed = self.closed.clone();
         let shaken = tokio::select! {
-            shaken = tokio::time::timeout(self.limits.head, TlsAcceptor::from(tls.server()).accept(stream)) => shaken,
+            shaken = tokio::time::timeout(self.limits.head, self.handshakes.accept(&tls, stream)) => shaken,
             // Nothing was asked yet.
             _ = told_to_stop(&mut closed) => return,
         };

@@ -16,8 +16,8 @@ use crate::listen::peers::PeerPort;
 use crate::tls::{self, Tls};
 use crate::{machine, tokens};
 
-/// Connections that wait to be accepted.
-const BACKLOG: u32 = 1024;
+/// Connections that wait to be accepted, when a fleet comes back at once: as many as the system allows (`net.core.somaxconn`).
+const BACKLOG: u32 = 65_535;
 
 /// The address of a name; of several the one that others can reach, so that none is exposed by chance.
 pub(super) async fn address_of(flag: &'static str, listen: &str) -> Result<SocketAddr, Error> {
