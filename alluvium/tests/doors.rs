@@ -284,6 +284,27 @@ fn tokens_are_made_listed_revoked_and_reset_at_the_command_line() {
 }
 
 #[test]
+fn a_token_that_is_revoked_before_its_body_comes_leaves_no_other_behind() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let node = start(&dir);
+    create(&node, "staying", "admin", None);
+    let (leaving, body) = (create(&node, "leaving", "admin", None), r#"{"name": "heir", "permissions": ["admin"]}"#);
+    let mut client = TcpStream::connect(node.url.trim_start_matches("http://")).expect("a connection");
+    let head = format!("Host: localhost\r\nAuthorization: Bearer {leaving}\r\nExpect: 100-continue\r\nContent-Length: {}", body.len());
+    write!(client, "POST /api/v3/configure/token HTTP/1.1\r\nConnection: close\r\n{head}\r\n\r\n").expect("it is sent");
+    let mut let_in = [0; 25];
+    client.read_exact(&mut let_in).expect("an answer");
+    assert_eq!(&let_in, b"HTTP/1.1 100 Continue\r\n\r\n");
+
+    token(&node, &["revoke", "leaving", "--token", ROOT]).done();
+    client.write_all(body.as_bytes()).expect("it is sent");
+    let mut answer = String::new();
+    client.read_to_string(&mut answer).expect("an answer");
+    assert!(answer.starts_with("HTTP/1.1 401"), "{answer}");
+    assert!(!token(&node, &["list", "--token", ROOT]).done().contains("heir"));
+}
+
+#[test]
 fn a_token_of_a_database_that_is_not_there_is_made_with_a_warning() {
     let dir = TempDir::new().expect("a temporary directory");
     let node = start(&dir);
@@ -416,7 +437,7 @@ async fn every_route_of_the_router_has_a_rule() {
     let ingest = Ingest::new(cluster.clone(), options);
     let sources = Sources { settings: Box::new(Vec::new), refused_lines: Box::new(Vec::new), nodes: Box::new(Vec::new) };
     let engine = Engine::new(cluster.clone(), QueryOptions::new(dir.path().join("spill"), clock.clone()), sources).expect("an engine");
-    let router = alluvium::node::router(ingest, engine, cluster, clock, false, alluvium::telemetry::registry(), String::new());
+    let router = alluvium::node::router(ingest, engine, cluster, clock, Vec::new(), alluvium::telemetry::registry(), String::new());
     let drawn = format!("{router:?}");
     // What axum tells of a router: its paths between quotes.
     let paths: Vec<&str> = drawn.split('"').filter(|text| text.starts_with('/') && !text.starts_with("/{*__private")).collect();

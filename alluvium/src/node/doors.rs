@@ -90,7 +90,7 @@ pub(super) fn open(
     listen_metrics.register(&mut registry);
     registry.register_collector(Box::new(ShardFigures::new(cluster.clone())));
 
-    let router = router(ingest.clone(), engine, cluster.clone(), clock, !door.outside.is_empty(), registry, door.reached.clone());
+    let router = router(ingest.clone(), engine, cluster.clone(), clock, door.outside.clone(), registry, door.reached.clone());
     let hosts = Hosts::new([&settings.listen, &settings.node_id].into_iter().chain(&settings.advertise.0).map(String::as_str));
     let limits = Limits { connections: door.connections, ..Limits::default() };
     let gate = Gate::new(cluster, door.outside, hosts, door.http.ip().is_loopback());
@@ -158,14 +158,14 @@ pub fn router(
     engine: Arc<Engine>,
     cluster: Arc<Cluster>,
     clock: Clock,
-    has_admin: bool,
+    outside: Vec<tokens::Outside>,
     registry: Registry,
     http: String,
 ) -> Router {
     ingest::http::router(ingest)
         .merge(query::http::router(engine))
         .merge(telemetry::router(registry))
-        .merge(tokens::http::router(cluster.clone(), clock, has_admin))
+        .merge(tokens::http::router(cluster.clone(), clock, outside))
         .merge(operate::http::router(cluster, http))
         .route("/", any(later))
         .route(&format!("{FLIGHT}{{call}}"), any(later))

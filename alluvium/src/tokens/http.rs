@@ -13,14 +13,15 @@ use axum::extract::{Extension, Query, Request, State};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
-use cluster::{Clock, Cluster, Permission, Token, TokenHash};
+use cluster::{Access, Clock, Cluster, Permission, Token, TokenHash, tokens};
 use http::StatusCode;
 use ingest::RequestId;
 use model::schema::check_database_name;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::listen::{refusal, status_of};
+use super::Outside;
+use crate::listen::{Refusal, refusal, status_of};
 
 /// Bytes of a body.
 const MAX_BODY_BYTES: usize = 64 << 10;
@@ -28,13 +29,32 @@ const MAX_BODY_BYTES: usize = 64 << 10;
 struct Desk {
     cluster: Arc<Cluster>,
     clock: Clock,
-    /// Whether this node was given an admin from outside.
-    has_admin: bool,
+    /// The admins that this node was given from outside.
+    outside: Vec<Outside>,
 }
 
-/// The route; `has_admin` tells whether this node was given an admin token from outside.
-pub fn router(cluster: Arc<Cluster>, clock: Clock, has_admin: bool) -> Router {
-    let desk = Arc::new(Desk { cluster, clock, has_admin });
+impl Desk {
+    /// Refuses whoever may not make and revoke tokens any more. The listener has let them in by what this node knew then, and before the
+    /// body came: a token that is revoked since must not leave another behind.
+    async fn check_anew(&self, access: &Access, id: RequestId) -> Result<(), Response> {
+        self.cluster.refresh().await.map_err(|error| failed(&error, id))?;
+        let refused = match access {
+            Access::Everything if self.cluster.has_tokens() => Refusal::NoToken,
+            Access::Token(token) if !self.is_admin(&token.hash) => Refusal::UnknownToken,
+            _ => return Ok(()),
+        };
+        Err(refusal(StatusCode::UNAUTHORIZED, &refused.to_string(), id))
+    }
+
+    fn is_admin(&self, hash: &TokenHash) -> bool {
+        let outside = tokens::find(self.outside.iter().filter_map(Outside::good), hash).cloned();
+        outside.or_else(|| self.cluster.authorize(hash)).is_some_and(|token| token.is_admin_of_all())
+    }
+}
+
+/// The route; `outside` are the admin tokens that this node was given from outside.
+pub fn router(cluster: Arc<Cluster>, clock: Clock, outside: Vec<Outside>) -> Router {
+    let desk = Arc::new(Desk { cluster, clock, outside });
     Router::new().route("/api/v3/configure/token", get(list).post(create).delete(revoke)).with_state(desk)
 }
 
@@ -57,7 +77,12 @@ async fn list(State(desk): State<Arc<Desk>>) -> Response {
     Json(tokens).into_response()
 }
 
-async fn create(State(desk): State<Arc<Desk>>, Extension(id): Extension<RequestId>, request: Request) -> Response {
+async fn create(
+    State(desk): State<Arc<Desk>>,
+    Extension(access): Extension<Access>,
+    Extension(id): Extension<RequestId>,
+    request: Request,
+) -> Response {
     let bad = |why: String| refusal(StatusCode::BAD_REQUEST, &why, id);
     let body = match axum::body::to_bytes(request.into_body(), MAX_BODY_BYTES).await {
         Ok(body) => body,
@@ -76,6 +101,9 @@ async fn create(State(desk): State<Arc<Desk>>, Extension(id): Extension<RequestI
     if let Some(Err(error)) = new.database.as_deref().map(check_database_name) {
         return bad(error.to_string());
     }
+    if let Err(refused) = desk.check_anew(&access, id).await {
+        return refused;
+    }
     let secret = super::draw();
     let token = Token {
         name: new.name.into(),
@@ -85,7 +113,7 @@ async fn create(State(desk): State<Arc<Desk>>, Extension(id): Extension<RequestI
         created: (desk.clock)(),
     };
     // From the first token on everybody needs one: somebody must be able to make more.
-    if !token.is_admin_of_all() && !desk.has_admin && !desk.cluster.tokens().iter().any(|t| t.is_admin_of_all()) {
+    if !token.is_admin_of_all() && desk.outside.is_empty() && !desk.cluster.tokens().iter().any(|t| t.is_admin_of_all()) {
         return failed(&cluster::Error::NoAdminLeft, id);
     }
     let mut answer = shown(&token);
@@ -99,11 +127,15 @@ async fn create(State(desk): State<Arc<Desk>>, Extension(id): Extension<RequestI
 async fn revoke(
     State(desk): State<Arc<Desk>>,
     named: Result<Query<Named>, QueryRejection>,
+    Extension(access): Extension<Access>,
     Extension(id): Extension<RequestId>,
 ) -> Response {
     let Ok(Query(named)) = named else {
         return refusal(StatusCode::BAD_REQUEST, "name the token to revoke, once: ?name=…", id);
     };
+    if let Err(refused) = desk.check_anew(&access, id).await {
+        return refused;
+    }
     match desk.cluster.revoke_token(&named.name).await {
         Ok(()) => StatusCode::NO_CONTENT.into_response(),
         Err(error) => failed(&error, id),
