@@ -6,13 +6,14 @@
 //! Where several conditions are about one column it takes 0 and -0.0 for two values (datafusion-optimizer 55.2, `simplify_predicates`), so
 //! that `x = 0 AND x = -0.0` would find nothing: one that is written is compared as 0.
 //!
-//! Sorts and windows tell the two apart, too: `PARTITION BY round(celsius)` would have two partitions at freezing. Their keys get 0 added.
+//! Sorts and windows tell the two apart, too: `PARTITION BY round(celsius)` would have two partitions at freezing. Their keys get 0 added,
+//! and so do the values of aggregates with DISTINCT.
 
 use datafusion::arrow::datatypes::DataType;
 use datafusion::common::config::ConfigOptions;
 use datafusion::common::tree_node::{Transformed, TreeNode};
 use datafusion::common::{DFSchema, Result, ScalarValue};
-use datafusion::logical_expr::expr::InList;
+use datafusion::logical_expr::expr::{AggregateFunction, InList, WindowFunctionParams};
 use datafusion::logical_expr::{Expr, ExprSchemable, LogicalPlan, lit};
 use datafusion::optimizer::optimizer::ApplyOrder;
 use datafusion::optimizer::{AnalyzerRule, OptimizerConfig, OptimizerRule};
@@ -57,9 +58,18 @@ impl AnalyzerRule for OneZeroInKeys {
 
     fn analyze(&self, plan: LogicalPlan, _config: &ConfigOptions) -> Result<LogicalPlan> {
         let plan = all_changed_by_type(plan, |mut part, schema| {
-            let Expr::WindowFunction(window) = &mut part else { return Ok(Transformed::no(part)) };
-            let keys = window.params.partition_by.iter_mut().chain(window.params.order_by.iter_mut().map(|key| &mut key.expr));
-            let is_changed = add_zero(keys, schema);
+            let is_changed = match &mut part {
+                Expr::WindowFunction(window) => {
+                    let WindowFunctionParams { args, distinct, partition_by, order_by, .. } = &mut window.params;
+                    let distinct = args.iter_mut().filter(|_| *distinct);
+                    add_zero(distinct.chain(partition_by).chain(order_by.iter_mut().map(|key| &mut key.expr)), schema)
+                }
+                // Its order too: that may name nothing but its values.
+                Expr::AggregateFunction(AggregateFunction { params, .. }) if params.distinct => {
+                    add_zero(params.args.iter_mut().take(1).chain(params.order_by.iter_mut().map(|key| &mut key.expr)), schema)
+                }
+                _ => false,
+            };
             Ok(Transformed::new_transformed(part, is_changed))
         })?;
         let plan = plan.transform_up_with_subqueries(|mut step| {
