@@ -6,7 +6,7 @@
 //! | `ignored`, `windows` | clauses that it would read over |
 //! | `not_in`, `lists`, `forget` | what it would conclude wrongly where there is NULL: `NOT IN`, `ANY`, lists with columns, two lists for one value; outer joins, ROLLUP |
 //! | `zones`, `short_times`, `far_times`, `years`, `spans` | times: with a zone, in short, far away; how long a span is |
-//! | `opaque`, `finer_merges` | rows that it would take to be in an order that they are not in |
+//! | `opaque`, `finer_merges`, `false_orders`, `ranks` | rows that it would take to be in an order that they are not in |
 //! | `false_keys` | columns that it would take for a key of rows that `unnest` or a join has repeated |
 //! | `row_of_nothing` | the row that an aggregate has of no rows, in a subquery of each row |
 //! | `short_texts` | the length of a text that something is cast to, which it reads over |
@@ -41,6 +41,7 @@ mod computed_keys;
 mod decimals;
 mod distinct_texts;
 mod extremes;
+mod false_orders;
 mod far_times;
 mod finer_merges;
 mod lists;
@@ -53,6 +54,7 @@ mod ordered_once;
 mod other_rows;
 mod patterns;
 mod plans;
+mod ranks;
 mod row_of_nothing;
 mod same_names;
 mod short_times;
@@ -87,6 +89,7 @@ pub(crate) fn register(session: &mut SessionState) {
     extremes::register(session);
     distinct_texts::register(session);
     other_rows::register(session);
+    ranks::register(session);
 }
 
 /// DataFusion's rules that agree on types, and ours before and after them.
@@ -130,6 +133,7 @@ pub(crate) fn physical_rules() -> Vec<Arc<dyn PhysicalOptimizerRule + Send + Syn
     rules.insert(place + 1, Arc::new(skipped::SkippedInOrder));
     let place = rules.iter().position(|r| r.name() == "EnsureRequirements").expect("DataFusion has this rule");
     rules.insert(place + 1, Arc::new(finer_merges::FinerMerges));
+    rules.insert(place, Arc::new(false_orders::FalseOrders));
     rules.insert(0, Arc::new(window_limits::LimitsAboveWindows));
     rules.insert(0, Arc::new(forget::Forgetting));
     rules.push(Arc::new(null_keys::NullKeys));

@@ -4,14 +4,15 @@
 //! leaves out the sort of an `ORDER BY time` above (datafusion-physical-expr 55.2, `CastExpr::propagate_constraints`). The same
 //! with a division of integers. And rows in order of `time` it takes to be in order of `CAST(time AS TIME)` too, which begins
 //! anew each day (`cast_expr_properties`). It does not look into functions: an expression that gives one value for several of a
-//! column is wrapped into one that does nothing, in filters; the time of day everywhere.
+//! column is wrapped into one that does nothing, in filters; the time of day everywhere. So are AND and OR that
+//! may be NULL where rows are sorted by them: they would be taken to be in the order of their parts (`SortProperties::and_or`).
 
 use datafusion::arrow::datatypes::{DataType, TimeUnit};
 use datafusion::common::tree_node::{Transformed, TreeNode, TreeNodeRecursion};
 use datafusion::common::{DFSchema, Result};
 use datafusion::execution::session_state::SessionState;
 use datafusion::logical_expr::expr::Cast;
-use datafusion::logical_expr::{BinaryExpr, Expr, ExprSchemable, LogicalPlan, Operator};
+use datafusion::logical_expr::{BinaryExpr, Expr, ExprSchemable, LogicalPlan, Operator, Projection, Sort};
 use datafusion::optimizer::optimizer::ApplyOrder;
 use datafusion::optimizer::{OptimizerConfig, OptimizerRule};
 
@@ -69,6 +70,10 @@ impl OptimizerRule for HideManyToOne {
                 let schema = filter.input.schema().clone();
                 changed(plan, |e| self.hide(e, |step| gives_one_for_several(step, &schema)))
             }
+            LogicalPlan::Projection(Projection { input, .. }) | LogicalPlan::Sort(Sort { input, .. }) => {
+                let schema = input.schema().clone();
+                changed(plan, |e| self.hide(e, |step| Ok(is_time_of_day(step) || has_three_values(step, &schema))))
+            }
             _ => changed(plan, |e| self.hide(e, |step| Ok(is_time_of_day(step)))),
         }
     }
@@ -76,6 +81,10 @@ impl OptimizerRule for HideManyToOne {
 
 fn is_time_of_day(step: &Expr) -> bool {
     matches!(step, Expr::Cast(cast) if matches!(cast.field.data_type(), DataType::Time32(_) | DataType::Time64(_)))
+}
+
+fn has_three_values(step: &Expr, schema: &DFSchema) -> bool {
+    matches!(step, Expr::BinaryExpr(BinaryExpr { op: Operator::And | Operator::Or, .. })) && step.nullable(schema).unwrap_or(true)
 }
 
 fn gives_one_for_several(step: &Expr, schema: &DFSchema) -> Result<bool> {

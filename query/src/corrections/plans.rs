@@ -38,7 +38,7 @@ use datafusion::physical_plan::joins::utils::JoinFilter;
 use datafusion::physical_plan::limit::LocalLimitExec;
 use datafusion::physical_plan::projection::{ProjectionExec, ProjectionExpr, remove_unnecessary_projections, try_embed_projection};
 use datafusion::physical_plan::sorts::sort::SortExec;
-use datafusion::physical_plan::{ChildrenPropertiesMode, ExecutionPlan, ReplaceChildrenOptions};
+use datafusion::physical_plan::{ChildrenPropertiesMode, ExecutionPlan, ExecutionPlanProperties, Partitioning, ReplaceChildrenOptions};
 
 use super::window_limits::windows_of;
 use super::{false_keys, lists, may_fail, same_names, sides};
@@ -284,7 +284,7 @@ fn projected(step: Arc<dyn ExecutionPlan>) -> Result<Transformed<Arc<dyn Executi
     let filter = projection.input().downcast_ref::<FilterExec>();
     let stays = match filter {
         // Of a filter that chooses columns itself DataFusion would take others.
-        Some(filter) => computes || filter.projection().is_some(),
+        Some(filter) => computes || filter.projection().is_some() || loses_the_spread(projection),
         None => computes && projection.input().fetch().is_some(),
     };
     if !stays {
@@ -295,6 +295,13 @@ fn projected(step: Arc<dyn ExecutionPlan>) -> Result<Transformed<Arc<dyn Executi
         None => None,
     };
     Ok(narrower.map_or_else(|| Transformed::no(step), Transformed::yes))
+}
+
+/// Whether a projection leaves out a column by which the rows of its input are spread. Above a filter that may be made up for by one that
+/// is equal to it; below it not, and the plan would be refused.
+fn loses_the_spread(projection: &ProjectionExec) -> bool {
+    let Partitioning::Hash(keys, _) = projection.input().output_partitioning() else { return false };
+    keys.iter().any(|key| projection.expr().iter().all(|column| !column.expr.eq(key)))
 }
 
 /// Sorts whose limit is large sort all, and what is too much is cut off.

@@ -27,7 +27,7 @@ impl PhysicalOptimizerRule for SkippedInOrder {
     fn optimize(&self, plan: Arc<dyn ExecutionPlan>, _config: &ConfigOptions) -> Result<Arc<dyn ExecutionPlan>> {
         let plan = plan.transform_up(|step| match step.downcast_ref::<GlobalLimitExec>() {
             Some(limit) if limit.skip() > 0 && limit.fetch().is_none() => Ok(below(step, in_order)?.update_data(apart)),
-            _ => Ok(Transformed::no(step)),
+            _ => limited_apart(step),
         })?;
         Ok(plan.data)
     }
@@ -38,6 +38,15 @@ impl PhysicalOptimizerRule for SkippedInOrder {
 
     fn schema_check(&self) -> bool {
         true
+    }
+}
+
+/// A sort above skipped rows that turns out not to be needed is left out with its limit (`pushdown_sorts`): that gets a step of its own.
+fn limited_apart(step: Arc<dyn ExecutionPlan>) -> Result<Transformed<Arc<dyn ExecutionPlan>>> {
+    let skips = |step: &Arc<dyn ExecutionPlan>| Ok(step.downcast_ref::<GlobalLimitExec>().is_some_and(|limit| limit.skip() > 0));
+    match step.downcast_ref::<SortExec>().and_then(SortExec::fetch) {
+        Some(rows) if step.exists(skips)? => Ok(Transformed::yes(Arc::new(GlobalLimitExec::new(step, 0, Some(rows))))),
+        _ => Ok(Transformed::no(step)),
     }
 }
 
