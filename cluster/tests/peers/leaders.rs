@@ -70,8 +70,8 @@ async fn writes_that_wait_for_a_leader_ask_for_it_in_turn() {
     let stalled = wait("the shard to be stalled", || async { node.is_stalled(shard).then_some(()) });
     let (answers, ()) = tokio::join!(futures::future::join_all(writes), stalled);
     assert!(answers.iter().all(Result::is_err) && !node.is_stalled(shard));
-    // Each asks once by itself, and one of them every 20 ms; the rest is for what the nodes ask anyway.
-    let (asked, most) = (world.leaders_asked.load(Relaxed) - before, WRITES + began.elapsed().as_millis() as usize / 20);
+    // Each asks four times by itself, and one of them every 20 ms; the rest is for what the nodes ask anyway.
+    let (asked, most) = (world.leaders_asked.load(Relaxed) - before, 4 * WRITES + began.elapsed().as_millis() as usize / 20);
     assert!(asked <= 2 * most, "{asked} times");
 }
 
