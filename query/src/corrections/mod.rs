@@ -122,6 +122,7 @@ pub(crate) fn optimizer_rules() -> Vec<Arc<dyn OptimizerRule + Send + Sync>> {
     let mut rules = plans::optimizer_rules();
     rules.push(Arc::new(opaque::HideManyToOne));
     rules.push(Arc::new(zeros::BothZeros));
+    rules.push(Arc::new(zeros::OneDistinctZero));
     rules.push(Arc::new(computed_keys::ComputedKeys));
     rules
 }

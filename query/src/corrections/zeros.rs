@@ -14,7 +14,7 @@ use datafusion::common::config::ConfigOptions;
 use datafusion::common::tree_node::{Transformed, TreeNode};
 use datafusion::common::{DFSchema, Result, ScalarValue};
 use datafusion::logical_expr::expr::{AggregateFunction, InList, WindowFunctionParams};
-use datafusion::logical_expr::{Expr, ExprSchemable, LogicalPlan, lit};
+use datafusion::logical_expr::{BinaryExpr, Expr, ExprSchemable, LogicalPlan, Operator, lit};
 use datafusion::optimizer::optimizer::ApplyOrder;
 use datafusion::optimizer::{AnalyzerRule, OptimizerConfig, OptimizerRule};
 
@@ -58,18 +58,10 @@ impl AnalyzerRule for OneZeroInKeys {
 
     fn analyze(&self, plan: LogicalPlan, _config: &ConfigOptions) -> Result<LogicalPlan> {
         let plan = all_changed_by_type(plan, |mut part, schema| {
-            let is_changed = match &mut part {
-                Expr::WindowFunction(window) => {
-                    let WindowFunctionParams { args, distinct, partition_by, order_by, .. } = &mut window.params;
-                    let distinct = args.iter_mut().filter(|_| *distinct);
-                    add_zero(distinct.chain(partition_by).chain(order_by.iter_mut().map(|key| &mut key.expr)), schema)
-                }
-                // Its order too: that may name nothing but its values.
-                Expr::AggregateFunction(AggregateFunction { params, .. }) if params.distinct => {
-                    add_zero(params.args.iter_mut().take(1).chain(params.order_by.iter_mut().map(|key| &mut key.expr)), schema)
-                }
-                _ => false,
-            };
+            let Expr::WindowFunction(window) = &mut part else { return Ok(Transformed::no(part)) };
+            let WindowFunctionParams { args, distinct, partition_by, order_by, .. } = &mut window.params;
+            let distinct = args.iter_mut().filter(|_| *distinct);
+            let is_changed = add_zero(distinct.chain(partition_by).chain(order_by.iter_mut().map(|key| &mut key.expr)), schema);
             Ok(Transformed::new_transformed(part, is_changed))
         })?;
         let plan = plan.transform_up_with_subqueries(|mut step| {
@@ -80,6 +72,42 @@ impl AnalyzerRule for OneZeroInKeys {
         })?;
         Ok(plan.data)
     }
+}
+
+/// The rule for aggregates with DISTINCT. It comes after the one that makes groups of such values: these can go to the disk, know one zero
+/// only, and would not be made of an aggregate that was changed.
+#[derive(Debug)]
+pub(crate) struct OneDistinctZero;
+
+impl OptimizerRule for OneDistinctZero {
+    fn name(&self) -> &str {
+        "one_distinct_zero"
+    }
+
+    fn apply_order(&self) -> Option<ApplyOrder> {
+        Some(ApplyOrder::BottomUp)
+    }
+
+    fn rewrite(&self, plan: LogicalPlan, _config: &dyn OptimizerConfig) -> Result<Transformed<LogicalPlan>> {
+        let LogicalPlan::Aggregate(aggregate) = &plan else { return Ok(Transformed::no(plan)) };
+        let schema = aggregate.input.schema().clone();
+        let with_zero = |mut part: Expr| {
+            let is_changed = match &mut part {
+                // Its order too: that may name nothing but its values.
+                Expr::AggregateFunction(AggregateFunction { params, .. }) if params.distinct && !params.args.iter().any(has_zero) => {
+                    add_zero(params.args.iter_mut().take(1).chain(params.order_by.iter_mut().map(|key| &mut key.expr)), &schema)
+                }
+                _ => false,
+            };
+            Ok(Transformed::new_transformed(part, is_changed))
+        };
+        changed(plan, |e| e.transform_up(with_zero))
+    }
+}
+
+/// Whether an earlier pass has added it.
+fn has_zero(value: &Expr) -> bool {
+    matches!(value, Expr::BinaryExpr(BinaryExpr { op: Operator::Plus, right, .. }) if **right == lit(0.0_f64) || **right == lit(0.0_f32))
 }
 
 /// -0.0 + 0.0 is 0.0. Whether any of the keys is a float.

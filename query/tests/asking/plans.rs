@@ -450,3 +450,12 @@ async fn a_plan_made_for_two_devices_serves_all_others_and_no_other_question() {
     }
     node.cluster.shutdown().await;
 }
+
+/// Groups can go to the disk; the set of an aggregate with DISTINCT cannot.
+#[tokio::test(flavor = "multi_thread")]
+async fn distinct_floats_are_counted_as_groups() {
+    let node = filled().await;
+    let counted = plan(&node, "EXPLAIN SELECT count(DISTINCT v) FROM phone").await;
+    assert!(counted.contains("aggr=[count(alias1)]"), "{counted}");
+    node.cluster.shutdown().await;
+}
