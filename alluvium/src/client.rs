@@ -219,7 +219,10 @@ impl Client {
         let headers = [("content-type", "application/sql"), ("te", "trailers")];
         let sent = self.send(Method::POST, "/sql", &parameters, &headers, sql.to_owned());
         let Some(timeout) = self.timeout else { return sent.await };
-        let silent = |_| Err(Error::Unreachable { url: self.base.clone(), why: "it does not answer within --timeout".to_owned() });
+        let silent = |_| {
+            let why = "it does not answer within --timeout, and may still do what it was asked".to_owned();
+            Err(Error::Broke { url: self.base.clone(), why })
+        };
         tokio::time::timeout(timeout + TIMEOUT_GRACE, sent).await.unwrap_or_else(silent)
     }
 

@@ -125,7 +125,7 @@ fn a_query_that_fails_behind_its_first_rows_says_why() {
 fn a_server_that_is_silent_has_no_more_time_than_the_query() {
     let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
     let ran = run(&["sql", "--timeout", "1ms", "--url", &silent.local_addr().expect("an address").to_string(), "SELECT 1"]);
-    assert!(ran.code == 3 && ran.err.contains("within --timeout"), "{ran:#?}");
+    assert!(ran.code == 1 && ran.err.contains("within --timeout"), "{ran:#?}");
 }
 
 #[test]
