@@ -53,6 +53,8 @@ const DISCARDING: Duration = Duration::from_secs(30);
 
 /// Of the process, as its log is.
 static WARNINGS: Warnings = Warnings::new();
+/// Counted apart: the warnings of a lost shard must not keep them out.
+static ERRORS: Warnings = Warnings::new();
 
 /// All routes of this crate.
 pub fn router(ingest: Arc<Ingest>) -> Router {
@@ -170,7 +172,11 @@ fn refused(asked: &WriteRequest<'_>, written: &Written, id: RequestId) -> Respon
 pub(crate) fn refusal(what: &str, dialect: Dialect, error: &Error, id: RequestId) -> Response {
     let (status, code) = status_of(error);
     let level = level_of(error);
-    let left_out = if level == Level::DEBUG { None } else { WARNINGS.may_tell(Instant::now()) };
+    let left_out = match level {
+        Level::ERROR => ERRORS.may_tell(Instant::now()),
+        Level::WARN => WARNINGS.may_tell(Instant::now()),
+        _ => None,
+    };
     match (level, left_out.map(NonZeroU64::new)) {
         (Level::ERROR, Some(left_out)) => tracing::error!(request_id = %id, %error, left_out, "{what} failed"),
         (Level::WARN, Some(left_out)) => tracing::warn!(request_id = %id, %error, left_out, "{what} must be sent again"),
