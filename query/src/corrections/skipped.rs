@@ -27,6 +27,8 @@ impl PhysicalOptimizerRule for SkippedInOrder {
     fn optimize(&self, plan: Arc<dyn ExecutionPlan>, _config: &ConfigOptions) -> Result<Arc<dyn ExecutionPlan>> {
         let plan = plan.transform_up(|step| match step.downcast_ref::<GlobalLimitExec>() {
             Some(limit) if limit.skip() > 0 && limit.fetch().is_none() => Ok(below(step, in_order)?.update_data(apart)),
+            // Right below it a sort would keep as many rows as it gives, and not those that it skips too (`pushdown_sorts`).
+            Some(limit) if limit.skip() > 0 => below(step, in_order),
             _ => limited_apart(step),
         })?;
         Ok(plan.data)
@@ -60,8 +62,8 @@ fn apart(step: Arc<dyn ExecutionPlan>) -> Arc<dyn ExecutionPlan> {
 /// Has the sort below projections needed.
 fn in_order(step: Arc<dyn ExecutionPlan>) -> Result<Transformed<Arc<dyn ExecutionPlan>>> {
     if let Some(sort) = step.downcast_ref::<SortExec>() {
-        let order = OrderingRequirements::from(sort.expr().clone());
-        return Ok(Transformed::yes(Arc::new(OutputRequirementExec::new(step, Some(order), Distribution::SinglePartition, None))));
+        let (order, rows) = (OrderingRequirements::from(sort.expr().clone()), sort.fetch());
+        return Ok(Transformed::yes(Arc::new(OutputRequirementExec::new(step, Some(order), Distribution::SinglePartition, rows))));
     }
     if step.is::<ProjectionExec>() { below(step, in_order) } else { Ok(Transformed::no(step)) }
 }
