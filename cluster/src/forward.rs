@@ -314,7 +314,8 @@ impl Cluster {
                 maybe_stored = Some(error.again());
             }
             let next_try = queue.get_or_insert_with(|| self.forwards.leaderless.join(shard)).next_try(&self.metrics.leaderless_requests);
-            if tokio::time::timeout_at(deadline - TRY_AGAIN, next_try).await.is_err() {
+            // After a slow try the next is due at once, and what is ready beats a time limit.
+            if Instant::now() + TRY_AGAIN >= deadline || tokio::time::timeout_at(deadline - TRY_AGAIN, next_try).await.is_err() {
                 return Err(maybe_stored.unwrap_or(error));
             }
         };
