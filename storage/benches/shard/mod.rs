@@ -10,6 +10,7 @@ use model::{
     ShardId, TableId, TableSchema, Term, Timestamp, Values,
 };
 use rand::rngs::SmallRng;
+use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
 use storage::disk::RealDisk;
 use storage::entry::RetryWindow;
@@ -60,8 +61,11 @@ pub(crate) fn entries(first: usize, rounds: usize) -> Vec<Entry> {
             SeriesKey::new(tags.iter().map(|t| Some(t.as_str())))
         })
         .collect();
+    // Not in the order of their names, in which sorted rows would be read from neighbouring places.
+    let mut turns: Vec<usize> = (0..DEVICES).collect();
+    turns.shuffle(&mut SmallRng::seed_from_u64(0));
     let rows: Vec<(usize, i64)> = (first..first + rounds)
-        .flat_map(|round| (0..DEVICES).map(move |d| (d, START + round as i64 * 10_000_000_000 + d as i64 * 1_000_000)))
+        .flat_map(|round| (0..).zip(&turns).map(move |(turn, &d)| (d, START + round as i64 * 10_000_000_000 + turn * 1_000_000)))
         .collect();
     static SEQUENCE: AtomicU64 = AtomicU64::new(0);
     rows.chunks(BATCH_ROWS)

@@ -1,5 +1,6 @@
 //! The values of sorted rows, batch by batch.
 
+use std::cell::OnceCell;
 use std::sync::Arc;
 
 use arrow::array::{
@@ -13,6 +14,7 @@ use model::point::KeyTags;
 use model::{ColumnKind, ColumnType, FieldColumn, Values};
 
 use super::Sorted;
+use super::picked::Picked;
 use crate::Result;
 use crate::batch_bytes::batch_rows;
 use crate::memtable::chunk::RowAddress;
@@ -67,13 +69,6 @@ struct SortedRows {
     run: usize,
 }
 
-/// Which version of each output row a column is taken from.
-enum Picked<'a> {
-    /// Each identity has one version.
-    Only(&'a [RowAddress]),
-    Best(Vec<RowAddress>),
-}
-
 impl SortedRows {
     /// Where in `rows` the versions of identity `i` lie.
     fn versions(&self, i: usize) -> std::ops::Range<usize> {
@@ -88,6 +83,7 @@ impl SortedRows {
         let first_run = self.run;
         let runs = self.run_of_each(start, end);
         let tags = self.tags_of(first_run..first_run + runs.values().last().map_or(0, |last| *last as usize + 1));
+        let newest = OnceCell::new();
         let columns: Vec<ArrayRef> = self
             .columns
             .iter()
@@ -103,7 +99,7 @@ impl SortedRows {
                     let values = &tags[self.tags.binary_search(position).expect("it is among them")];
                     take(values, &runs, None).expect("every run has a value")
                 }
-                Source::Field(places, kind) => self.field(places, *kind, start, end),
+                Source::Field(places, kind) => self.field(places, *kind, start..end, &newest),
             })
             .collect();
         self.at = end;
@@ -148,40 +144,34 @@ impl SortedRows {
         UInt32Array::new(runs.into(), None)
     }
 
-    fn field(&self, places: &[Option<u16>], kind: ColumnType, start: usize, end: usize) -> ArrayRef {
+    /// A field of these identities. `newest` keeps their newest versions for all fields that are taken from these.
+    fn field(&self, places: &[Option<u16>], kind: ColumnType, identities: std::ops::Range<usize>, newest: &OnceCell<Picked>) -> ArrayRef {
         let chunks = &self.sorted.table.chunks;
         let parts: Vec<Option<&FieldColumn>> =
             chunks.iter().zip(places).map(|(chunk, place)| place.map(|at| chunk.column_at(at))).collect();
         // Devices mostly send all their fields: then nothing is asked row by row.
         let whole = (chunks.iter().zip(&parts)).all(|(c, part)| part.is_some_and(|p| p.valid.is_none() && p.values.len() == c.rows()));
-        let picked = match &self.sorted.identities {
-            None => Picked::Only(&self.sorted.rows[start..end]),
-            Some(_) if whole => Picked::Best((start..end).map(|i| self.sorted.rows[self.versions(i).end - 1]).collect()),
-            Some(_) => Picked::Best(
-                (start..end)
-                    .map(|i| {
-                        let versions = &self.sorted.rows[self.versions(i)];
-                        let newest = *versions.last().expect("an identity has a version");
-                        versions.iter().rev().copied().find(|&row| has_value(&parts, row)).unwrap_or(newest)
-                    })
-                    .collect(),
-            ),
+        let newest_of = |i| self.sorted.rows[self.versions(i).end - 1];
+        let best_of = |i| self.sorted.rows[self.versions(i)].iter().rev().copied().find(|&row| has_value(&parts, row));
+        let of_this_field;
+        let picked = if whole || self.sorted.identities.is_none() {
+            newest.get_or_init(|| Picked::new(identities.map(newest_of).collect(), chunks.len()))
+        } else {
+            of_this_field = Picked::new(identities.map(|i| best_of(i).unwrap_or_else(|| newest_of(i))).collect(), chunks.len());
+            &of_this_field
         };
-        let rows = match &picked {
-            Picked::Only(rows) => rows,
-            Picked::Best(rows) => rows.as_slice(),
-        };
+        let rows = picked.rows();
         let nulls = if whole { None } else { validity(&parts, rows) };
         match kind {
-            ColumnType::F64 => primitive::<Float64Type>(&parts, rows, nulls, |v| match v {
+            ColumnType::F64 => primitive::<Float64Type>(&parts, picked, nulls, |v| match v {
                 Values::F64(v) => v,
                 _ => unreachable!("a column keeps its type"),
             }),
-            ColumnType::I64 => primitive::<Int64Type>(&parts, rows, nulls, |v| match v {
+            ColumnType::I64 => primitive::<Int64Type>(&parts, picked, nulls, |v| match v {
                 Values::I64(v) => v,
                 _ => unreachable!("a column keeps its type"),
             }),
-            ColumnType::U64 => primitive::<UInt64Type>(&parts, rows, nulls, |v| match v {
+            ColumnType::U64 => primitive::<UInt64Type>(&parts, picked, nulls, |v| match v {
                 Values::U64(v) => v,
                 _ => unreachable!("a column keeps its type"),
             }),
@@ -221,15 +211,14 @@ fn validity(parts: &[Option<&FieldColumn>], rows: &[RowAddress]) -> Option<NullB
 
 fn primitive<T: ArrowPrimitiveType>(
     parts: &[Option<&FieldColumn>],
-    rows: &[RowAddress],
+    picked: &Picked,
     nulls: Option<NullBuffer>,
     slice: impl Fn(&Values) -> &[T::Native],
 ) -> ArrayRef {
     if parts.iter().all(Option::is_none) {
-        return new_null_array(&T::DATA_TYPE, rows.len());
+        return new_null_array(&T::DATA_TYPE, picked.rows().len());
     }
-    let slices: Vec<&[T::Native]> = parts.iter().map(|c| c.map_or(&[] as &[T::Native], |c| slice(&c.values))).collect();
-    let values: Vec<T::Native> = rows.iter().map(|r| slices[r.chunk()].get(r.row()).copied().unwrap_or_default()).collect();
+    let values = picked.values(parts.iter().map(|c| c.map_or(&[] as &[T::Native], |c| slice(&c.values))));
     Arc::new(PrimitiveArray::<T>::new(ScalarBuffer::from(values), nulls))
 }
 

@@ -6,6 +6,7 @@
 
 mod batches;
 mod newest;
+mod picked;
 
 use std::sync::Arc;
 
