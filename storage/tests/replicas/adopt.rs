@@ -110,6 +110,39 @@ fn a_replica_that_lacks_a_compactions_output_serves_its_inputs_until_it_heals() 
 }
 
 #[test]
+fn a_replica_that_is_behind_lets_go_of_files_that_came_and_were_merged_since() {
+    let disk = FaultyDisk::new(2);
+    let (leader, follower) = (open_on(&FaultyDisk::new(1), 1).unwrap(), open_on(&disk, 2).unwrap());
+    let mut log: Vec<Entry> = Vec::new();
+    let mut kept = Vec::new();
+    for round in 0..4 {
+        let (at, written) = (log.len() as u64, write(round, 1, &rows("d1", 0..12, round as i64)));
+        let edit = flushed(&[&leader, &follower], at, &written);
+        send_missing(&leader, &follower, edit.files()).unwrap();
+        log.extend([written, Entry::Seal]);
+        // No merge's output ever reaches the follower.
+        let mut next = Some(edit);
+        while let Some(edit) = next {
+            let entry = Entry::Manifest(edit);
+            [&leader, &follower].iter().for_each(|shard| assert_eq!(apply(shard, log.len() as u64, &entry), [Outcome::Done]));
+            log.push(entry);
+            next = leader.compact(&catalog(), None, EAGER).unwrap();
+        }
+        follower.tidy().unwrap();
+        kept.push(names_below(&disk, "parquet"));
+    }
+    assert!(follower.stats().behind > 0);
+    assert_eq!((kept[0].len(), &kept[3]), (1, &kept[0]), "only the input of the first merge stays");
+    assert_eq!(read(&follower.view(), 1), read(&leader.view(), 1));
+
+    drop(follower);
+    let follower = open_on(&disk, 2).unwrap();
+    let from = follower.flushed().0.map_or(0, |(_, index)| index.0 + 1);
+    (0..).zip(&log).skip(from as usize).for_each(|(index, entry)| drop(apply(&follower, index, entry)));
+    assert_eq!(read(&follower.view(), 1), read(&leader.view(), 1));
+}
+
+#[test]
 fn a_replica_writes_anew_what_nobody_has_any_more() {
     // Whether it has the files of the flushes, and lacks only what became of them.
     for has_flushes in [false, true] {

@@ -279,12 +279,17 @@ impl State {
     /// Paths of files that can be removed: no manifest on disk names them, no edit to come can, no view reads them.
     /// Files that were dropped are kept for so long.
     pub(in crate::shard) fn sweep(&mut self, now: Instant, keep_dropped: Duration) -> Vec<String> {
-        let is_saved = self.unsaved == Unsaved::Nothing && !self.saving && self.behind.is_none();
+        let is_held_saved = self.unsaved == Unsaved::Nothing && !self.saving;
+        let is_saved = is_held_saved && self.behind.is_none();
         // A shard that was split off and is not founded yet begins with its files, dropped or not.
         let begins = |path: &str| self.manifest.split.as_ref().is_some_and(|split| split.manifest.files.contains_key(path));
         // There may be no room for a newer manifest, or for the files that are missing: these make some.
         let may_go = |path: &str| (is_saved || self.saved_dropped.contains(path)) && !begins(path);
         let mut free = self.leaving.sweep_dropped(now, keep_dropped, may_go);
+        // Also while behind, when the inputs that views need stay live: files that came and were merged since take the room of those it lacks.
+        if is_held_saved {
+            free.extend(self.leaving.sweep_compacted());
+        }
         if is_saved {
             self.sweep_others(now, &mut free);
         }
@@ -297,9 +302,8 @@ impl State {
         free
     }
 
-    /// The same of files that were not dropped, where the manifest on disk is the newest and its files are here.
+    /// The same of files that no manifest has named, where the manifest on disk is the newest and its files are here.
     fn sweep_others(&mut self, now: Instant, free: &mut Vec<String>) {
-        free.extend(self.leaving.sweep_compacted());
         if self.replayed || self.is_long_replayed(now) {
             free.extend(self.orphans.drain());
         }
