@@ -46,6 +46,18 @@ async fn a_damaged_file_is_replaced_by_a_whole_one_where_a_replica_leads_and_whe
     assert_eq!(world.rows(&table).await, rows);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_file_that_is_cut_short_while_it_is_open_is_replaced() {
+    let (world, table, file, rows) = one_file_on_three().await;
+    let leader = world.leader(SHARD).await;
+    let (node, disk, path) = (world.node(leader), &world.hosts[leader].disk, path_of(&file));
+    assert_eq!(read(node, &table).unwrap(), rows);
+    disk.set_bytes(&path, disk.bytes(&path)[..10].to_vec());
+    let error = read(node, &table).expect_err("damage is not served");
+    assert_eq!(error.kind(), ErrorKind::TryAgain, "{error}");
+    assert_eq!(wait("the file to be whole", || async { read(node, &table).ok() }).await, rows);
+}
+
 /// A disk that has damaged one file may have damaged others, and whoever reads them meets one at a time.
 #[tokio::test(flavor = "multi_thread")]
 async fn many_damaged_files_are_replaced_one_soon_after_the_other() {

@@ -75,6 +75,7 @@ pub(crate) fn unreadable(doing: &'static str, path: &Path, at: u64, error: io::E
     match Errno::from_io_error(&error) {
         Some(Errno::IO | Errno::BADMSG | Errno::UCLEAN) => corrupt(path, at, format!("the disk does not give it back ({error})")),
         _ if error.kind() == io::ErrorKind::NotFound => corrupt(path, at, "it is missing"),
+        _ if error.kind() == io::ErrorKind::UnexpectedEof => corrupt(path, at, "it is shorter than it was written"),
         _ => Error::io(doing, path, error),
     }
 }
