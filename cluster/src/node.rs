@@ -313,12 +313,15 @@ impl Cluster {
     /// Whether this node is to lead nothing and to get no replicas: it has handed over what it led and is about to stop, or its disk is
     /// nearly full or hangs.
     pub(crate) fn rests(&self) -> bool {
-        self.handed_over.lock().is_some_and(|at| at.elapsed() < RESTS_FOR) || !self.shared.room.is_ample() || self.shared.watchdog.hangs()
+        self.handed_over.lock().is_some_and(|at| at.elapsed() < RESTS_FOR)
+            || !self.shared.room.is_ample()
+            || self.shared.room.refuses()
+            || self.shared.watchdog.hangs()
     }
 
     /// Whether what it leads is better led by any other.
     pub(crate) fn gives_way(&self) -> bool {
-        self.cannot_vote() || self.shared.room.check().is_err()
+        self.cannot_vote() || self.shared.room.check().is_err() || self.shared.room.refuses()
     }
 
     /// Whether nobody reaches it, though it may reach its followers, or its disk hangs.

@@ -9,12 +9,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use storage::disk::Disk;
 
 use crate::{Error, Result};
 
 /// How long one look at the disk is believed.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
+
+/// How long a disk is not trusted that has refused something though it says that it has room.
+const DISTRUST_FOR: Duration = Duration::from_secs(60);
 
 /// What else is written beside something that is asked for: the vote, the end of a log.
 const SLACK_BYTES: u64 = 1 << 20;
@@ -29,11 +33,21 @@ pub(crate) struct Room {
     looked_ms: AtomicU64,
     /// Bytes that were free then.
     free: AtomicU64,
+    /// When it last refused something though it had room.
+    refused: Mutex<Option<Instant>>,
 }
 
 impl Room {
     pub(crate) fn new(disk: Arc<dyn Disk>, dir: PathBuf, reserve_bytes: u64) -> Room {
-        Room { disk, dir, reserve_bytes, started: Instant::now(), looked_ms: AtomicU64::new(u64::MAX), free: AtomicU64::new(u64::MAX) }
+        Room {
+            disk,
+            dir,
+            reserve_bytes,
+            started: Instant::now(),
+            looked_ms: AtomicU64::new(u64::MAX),
+            free: AtomicU64::new(u64::MAX),
+            refused: Mutex::default(),
+        }
     }
 
     /// An error where the log may not grow.
@@ -47,6 +61,18 @@ impl Room {
     /// Whether the log may grow for a while: a node whose disk is nearly full would have to give up soon what it is given to lead.
     pub(crate) fn is_ample(&self) -> bool {
         self.free() >= 2 * self.reserve_bytes
+    }
+
+    /// Takes note that the disk has refused a file as too much. Free bytes do not tell of inodes or a quota.
+    pub(crate) fn note_refusal(&self) {
+        if self.disk.free_bytes(&self.dir).is_ok_and(|free| free >= 2 * self.reserve_bytes) {
+            *self.refused.lock() = Some(Instant::now());
+        }
+    }
+
+    /// Whether the disk has lately been full for another reason than its bytes.
+    pub(crate) fn refuses(&self) -> bool {
+        self.refused.lock().is_some_and(|at| at.elapsed() < DISTRUST_FOR)
     }
 
     /// Bytes that are free, or were a moment ago.
@@ -97,6 +123,19 @@ mod tests {
             (room.check().is_ok(), room.is_ample())
         };
         assert_eq!([99, 100, 199, 200].map(room), [(false, false), (true, false), (true, false), (true, true)]);
+    }
+
+    #[test]
+    fn a_refusal_is_remembered_where_free_bytes_do_not_explain_it() {
+        let refuses = |free| {
+            let disk = FaultyDisk::new(1);
+            disk.set_capacity(free);
+            let room = Room::new(Arc::new(disk), PathBuf::new(), 100);
+            assert!(!room.refuses());
+            room.note_refusal();
+            room.refuses()
+        };
+        assert_eq!([199, 200].map(refuses), [false, true]);
     }
 
     #[test]

@@ -50,6 +50,9 @@ impl Replica {
     /// Takes note of a flush that found no room, or of one that did.
     pub(crate) fn note_flush(&self, found_room: bool) {
         self.flushes_fail.store(!found_room, Ordering::Relaxed);
+        if !found_room {
+            self.parts.room.note_refusal();
+        }
     }
 
     /// An error where flushes find no room, which is then why memory is full.

@@ -147,6 +147,9 @@ impl Replica {
         }
         let mut group = InFlight { replica: self.clone(), bytes, answers, unanswered, oldest };
         if let Err(error) = self.parts.log.reserve(GROUPS_IN_FLIGHT * (MAX_ENTRY_BYTES + PART_OVERHEAD_BYTES) + bytes + LOG_SLACK_BYTES) {
+            if matches!(error, Error::DiskFull(_) | Error::Storage(storage::Error::DiskFull { .. })) {
+                self.parts.room.note_refusal();
+            }
             group.refuse(&error);
             return None;
         }
