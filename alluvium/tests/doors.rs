@@ -283,24 +283,63 @@ fn tokens_are_made_listed_revoked_and_reset_at_the_command_line() {
     assert_eq!(node.ask(&["sql", "SELECT 1", "--token", secret]).code, 1);
 }
 
+/// A request that was let in, and of whose body nothing is sent yet.
+struct Parked {
+    client: TcpStream,
+    body: &'static str,
+}
+
+impl Parked {
+    fn at(node: &RunningNode, path: &str, secret: &str, body: &'static str) -> Parked {
+        let mut client = TcpStream::connect(node.url.trim_start_matches("http://")).expect("a connection");
+        let head = format!("Host: localhost\r\nAuthorization: Bearer {secret}\r\nExpect: 100-continue\r\nContent-Length: {}", body.len());
+        write!(client, "POST {path} HTTP/1.1\r\nConnection: close\r\n{head}\r\n\r\n").expect("it is sent");
+        let mut let_in = [0; 25];
+        client.read_exact(&mut let_in).expect("an answer");
+        assert_eq!(&let_in, b"HTTP/1.1 100 Continue\r\n\r\n");
+        Parked { client, body }
+    }
+
+    /// Sends the body, and gives the answer.
+    fn finish(mut self) -> String {
+        self.client.write_all(self.body.as_bytes()).expect("it is sent");
+        let mut answer = String::new();
+        self.client.read_to_string(&mut answer).expect("an answer");
+        answer
+    }
+}
+
 #[test]
-fn a_token_that_is_revoked_before_its_body_comes_leaves_no_other_behind() {
+fn a_request_that_was_let_in_before_the_first_token_is_refused_if_its_body_comes_after_it() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let node = RunningNode::start(dir.path(), &[]);
+    let parked = Parked::at(&node, "/sql", "none", "CREATE DATABASE late");
+    token(&node, &["create", "root", "--can", "admin"]).done();
+    let answer = parked.finish();
+    assert!(answer.starts_with("HTTP/1.1 401") && answer.contains("wants an access token"), "{answer}");
+}
+
+#[test]
+fn a_token_that_is_revoked_before_its_body_comes_does_nothing_any_more() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let node = start(&dir);
     create(&node, "staying", "admin", None);
-    let (leaving, body) = (create(&node, "leaving", "admin", None), r#"{"name": "heir", "permissions": ["admin"]}"#);
-    let mut client = TcpStream::connect(node.url.trim_start_matches("http://")).expect("a connection");
-    let head = format!("Host: localhost\r\nAuthorization: Bearer {leaving}\r\nExpect: 100-continue\r\nContent-Length: {}", body.len());
-    write!(client, "POST /api/v3/configure/token HTTP/1.1\r\nConnection: close\r\n{head}\r\n\r\n").expect("it is sent");
-    let mut let_in = [0; 25];
-    client.read_exact(&mut let_in).expect("an answer");
-    assert_eq!(&let_in, b"HTTP/1.1 100 Continue\r\n\r\n");
+    let leaving = create(&node, "leaving", "admin", None);
+    let requests = [
+        ("/api/v3/configure/token", r#"{"name": "heir", "permissions": ["admin"]}"#),
+        ("/sql", "DROP DATABASE home"),
+        ("/write?db=home", "late,device_id=d1 v=1"),
+        ("/cluster/v1/split", r#"{"shard": 0}"#),
+    ];
+    let parked = requests.map(|(path, body)| Parked::at(&node, path, &leaving, body));
+    let of_another = Parked::at(&node, "/sql?db=home", ROOT, "SHOW TABLES");
 
     token(&node, &["revoke", "leaving", "--token", ROOT]).done();
-    client.write_all(body.as_bytes()).expect("it is sent");
-    let mut answer = String::new();
-    client.read_to_string(&mut answer).expect("an answer");
-    assert!(answer.starts_with("HTTP/1.1 401"), "{answer}");
+    for answer in parked.map(Parked::finish) {
+        assert!(answer.starts_with("HTTP/1.1 401") && answer.contains("token is unknown"), "{answer}");
+    }
+    let tables = of_another.finish();
+    assert!(tables.starts_with("HTTP/1.1 200") && !tables.contains("late"), "{tables}");
     assert!(!token(&node, &["list", "--token", ROOT]).done().contains("heir"));
 }
 

@@ -94,7 +94,7 @@ impl Server {
         let (close, closed) = watch::channel(None);
         let gate = Gate::new(cluster, Vec::new(), Hosts::new(["node.example"]), true);
         let admission = Admission::new(1 << 20);
-        let doors = Doors { ingest, router, admission, gate, tls, metrics: listen::Metrics::default() };
+        let doors = Doors { ingest, router, admission, gate: gate.into(), tls, metrics: listen::Metrics::default() };
         let ended = tokio::spawn(listen::serve(listener, doors, limits, closed));
         Server { address, close, ended, go, events, _dir: dir }
     }

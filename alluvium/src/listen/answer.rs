@@ -16,6 +16,7 @@ use tracing::{Instrument, Span};
 
 use super::activity::UnderWay;
 use super::body::{Counted, Pace, Paced, ToItsEnd};
+use super::gate::Pass;
 use super::refuse::{X_REQUEST_ID, dialect_of, header_of, name_answer, said, turned_away};
 use super::{Doors, Refusal, request_is_http2, routes};
 
@@ -85,7 +86,7 @@ impl Doors {
         };
         match admitted {
             Err(refusal) => {
-                let response = turned_away(&request, &refusal, id);
+                let response = turned_away(request.uri(), &refusal, id);
                 let (head, body) = request.into_parts();
                 if !body.is_end_stream() {
                     ingest::http::discard(Paced::new(body, pace, under_way), &head.headers, false);
@@ -93,8 +94,9 @@ impl Doors {
                 response
             }
             Ok(access) => {
-                let request = request.map(|body| Paced::new(body, pace, under_way));
-                if is_write {
+                let (pass, uri) = (Pass::of(&access), request.uri().clone());
+                let request = request.map(|body| Paced::new(body, pace, under_way).while_admitted(&self.gate, pass.clone()));
+                let response = if is_write {
                     ingest::http::write(&self.ingest, request, access, id).await
                 } else {
                     let (head, body) = request.into_parts();
@@ -110,6 +112,14 @@ impl Doors {
                         response.headers_mut().remove(header::CONTENT_LENGTH);
                     }
                     response
+                };
+                // Whoever read the body takes one that has lost its pass for a broken one.
+                match (matches!(response.status(), StatusCode::BAD_REQUEST | StatusCode::SERVICE_UNAVAILABLE)
+                    && !routes::is_probe(uri.path()))
+                .then(|| self.gate.admit_again(&pass))
+                {
+                    Some(Err(refusal)) => turned_away(&uri, &refusal, id),
+                    _ => response,
                 }
             }
         }

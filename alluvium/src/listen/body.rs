@@ -3,6 +3,7 @@
 use std::future::Future;
 use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -14,6 +15,7 @@ use tokio::time::{Instant, Sleep};
 
 use super::HTTP2_SEND_BYTES;
 use super::activity::{HALF_CLOSED, Offer, UnderWay};
+use super::gate::{Gate, Pass};
 use super::metrics::InFlight;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -31,7 +33,6 @@ pub(super) struct Pace {
 
 /// A body that must keep a pace. One that is there at once never sees a timer.
 /// Its request is under way until it is dropped, also where the answer was quicker.
-#[derive(Debug)]
 pub(super) struct Paced {
     body: Incoming,
     pace: Pace,
@@ -43,12 +44,29 @@ pub(super) struct Paced {
     end_of_window: Option<Pin<Box<Sleep>>>,
     /// When all of it must be there; counted from when it was first waited for.
     end: Option<Instant>,
+    /// Asked again about what comes after a wait.
+    pass: Option<(Arc<Gate>, Pass)>,
     _under_way: UnderWay,
 }
 
 impl Paced {
     pub(super) fn new(body: Incoming, pace: Pace, under_way: UnderWay) -> Paced {
-        Paced { body, pace, received: 0, left: pace.bytes, waiting: false, end_of_window: None, end: None, _under_way: under_way }
+        Paced {
+            body,
+            pace,
+            received: 0,
+            left: pace.bytes,
+            waiting: false,
+            end_of_window: None,
+            end: None,
+            pass: None,
+            _under_way: under_way,
+        }
+    }
+
+    /// The same, but it fails once the gate would not let its request in any more.
+    pub(super) fn while_admitted(self, gate: &Arc<Gate>, pass: Pass) -> Paced {
+        Paced { pass: Some((gate.clone(), pass)), ..self }
     }
 
     /// Whether the window has ended without its bytes, or the time for all of them.
@@ -74,6 +92,13 @@ impl HttpBody for Paced {
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         match Pin::new(&mut self.body).poll_frame(cx) {
             Poll::Ready(frame) => {
+                if let (Some(_), Some((gate, pass))) = (self.end, &self.pass)
+                    && let Err(refusal) = gate.admit_again(pass)
+                {
+                    // What follows is read only to be thrown away.
+                    self.pass = None;
+                    return Poll::Ready(Some(Err(refusal.into())));
+                }
                 if let Some(Ok(frame)) = &frame {
                     let bytes = frame.data_ref().map_or(0, Bytes::len);
                     self.received += bytes;
@@ -98,7 +123,6 @@ impl HttpBody for Paced {
 
 /// A body that is read to its end whether somebody wants all of it or not: its client, still sending, then gets to see the answer
 /// instead of a broken connection.
-#[derive(Debug)]
 pub(super) struct ToItsEnd {
     body: Option<Paced>,
     /// Its share of what such bodies may hold together.

@@ -77,7 +77,7 @@ impl Gate {
         if count > 1 || !is_named {
             return Err(Refusal::Hosts { count });
         }
-        let open = self.is_loopback && self.outside.is_empty() && !self.cluster.has_tokens();
+        let open = self.is_open();
         if open {
             self.hosts.check(request)?;
         }
@@ -86,16 +86,44 @@ impl Gate {
             return Ok(Access::Everything);
         }
         let secret = shown(request.headers(), path, request.uri().query().unwrap_or_default()).ok_or(Refusal::NoToken)?;
-        let access = Access::Token(self.find(&secret).ok_or(Refusal::UnknownToken)?);
+        let access = Access::Token(self.find(&TokenHash::of(&secret)).ok_or(Refusal::UnknownToken)?);
         if needs == Needs::AdminOfAll {
             access.check(Permission::Admin, None)?;
         }
         Ok(access)
     }
 
-    fn find(&self, secret: &str) -> Option<Arc<Token>> {
-        let hash = TokenHash::of(secret);
-        tokens::find(self.outside.iter().filter_map(Outside::good), &hash).cloned().or_else(|| self.cluster.authorize(&hash))
+    /// Why a request that was let in would not be now, if so.
+    pub(super) fn admit_again(&self, pass: &Pass) -> Result<(), Refusal> {
+        match pass {
+            Pass::Open => self.is_open().then_some(()).ok_or(Refusal::NoToken),
+            Pass::Token(hash) => self.find(hash).map(drop).ok_or(Refusal::UnknownToken),
+        }
+    }
+
+    fn is_open(&self) -> bool {
+        self.is_loopback && self.outside.is_empty() && !self.cluster.has_tokens()
+    }
+
+    fn find(&self, hash: &TokenHash) -> Option<Arc<Token>> {
+        tokens::find(self.outside.iter().filter_map(Outside::good), hash).cloned().or_else(|| self.cluster.authorize(hash))
+    }
+}
+
+/// What a request was let in by. Its body may take minutes, and must not outlast its token.
+#[derive(Clone)]
+pub(super) enum Pass {
+    /// There were no tokens.
+    Open,
+    Token(TokenHash),
+}
+
+impl Pass {
+    pub(super) fn of(access: &Access) -> Pass {
+        match access {
+            Access::Everything => Pass::Open,
+            Access::Token(token) => Pass::Token(token.hash.clone()),
+        }
     }
 }
 
@@ -115,7 +143,8 @@ fn shown<'a>(headers: &'a HeaderMap, path: &str, query: &'a str) -> Option<Cow<'
             return Some(rest.rsplit_once(':').map_or(rest, |(_, password)| password).into());
         }
         if scheme.eq_ignore_ascii_case("basic") {
-            let pair = String::from_utf8(STANDARD.decode(rest).ok()?).ok()?;
+            // The user means nothing here, and many clients spell it in Latin-1.
+            let pair = String::from_utf8_lossy(&STANDARD.decode(rest).ok()?).into_owned();
             return pair.rsplit_once(':').map(|(_, password)| password.to_owned().into());
         }
     }
@@ -140,6 +169,7 @@ mod tests {
         {
             assert_eq!(by_header(value).as_deref(), Some("T1"), "{value}");
         }
+        assert_eq!(by_header("Basic avxyZ2VuOlQx").as_deref(), Some("T1"), "a user in Latin-1");
         for value in ["T1", "Digest T1", "Basic T1", "Basic YW55", ""] {
             assert_eq!(by_header(value), None, "{value}");
         }

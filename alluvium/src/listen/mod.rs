@@ -94,7 +94,7 @@ pub struct Doors {
     /// How many bytes the bodies of all else may hold: full writes do not stop questions.
     pub admission: Admission,
     /// Says who may come in.
-    pub gate: Gate,
+    pub gate: Arc<Gate>,
     /// What connections are encrypted with, if they are.
     pub tls: Option<Arc<Tls>>,
     /// Counts what is answered.

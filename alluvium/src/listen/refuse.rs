@@ -10,7 +10,7 @@ use model::ErrorKind;
 use super::{Doors, Refusal};
 
 /// The answer to a request that does not come in.
-pub(super) fn turned_away<B>(request: &Request<B>, refusal: &Refusal, id: RequestId) -> Response<Body> {
+pub(super) fn turned_away(uri: &Uri, refusal: &Refusal, id: RequestId) -> Response<Body> {
     let status = match refusal {
         Refusal::NoToken | Refusal::UnknownToken => StatusCode::UNAUTHORIZED,
         Refusal::Hosts { .. } => StatusCode::BAD_REQUEST,
@@ -18,7 +18,7 @@ pub(super) fn turned_away<B>(request: &Request<B>, refusal: &Refusal, id: Reques
         Refusal::Nowhere { .. } => StatusCode::NOT_FOUND,
         Refusal::Full { .. } => StatusCode::SERVICE_UNAVAILABLE,
     };
-    let mut response = said(status, dialect_of(request.uri()), &refusal.to_string(), id);
+    let mut response = said(status, dialect_of(uri), &refusal.to_string(), id);
     if status == StatusCode::UNAUTHORIZED {
         response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer realm=\"alluvium\""));
     }

@@ -93,7 +93,7 @@ pub(super) fn open(
     let router = router(ingest.clone(), engine, cluster.clone(), clock, door.outside.clone(), registry, door.reached.clone());
     let hosts = Hosts::new([&settings.listen, &settings.node_id].into_iter().chain(&settings.advertise.0).map(String::as_str));
     let limits = Limits { connections: door.connections, ..Limits::default() };
-    let gate = Gate::new(cluster, door.outside, hosts, door.http.ip().is_loopback());
+    let gate = Arc::new(Gate::new(cluster, door.outside, hosts, door.http.ip().is_loopback()));
     let admission = Admission::new(settings.max_in_flight_bytes.0);
     let doors = Doors { ingest: ingest.clone(), router, admission, gate, tls: door.tls, metrics: listen_metrics };
     Ok((ingest, tokio::spawn(listen::serve(door.listener, doors, limits, closed))))
