@@ -344,6 +344,23 @@ fn a_token_that_is_revoked_before_its_body_comes_does_nothing_any_more() {
 }
 
 #[test]
+fn a_demo_without_a_token_says_so_before_it_sends_anything() {
+    let dir = TempDir::new().expect("a temporary directory");
+    let node = start(&dir);
+    let demo = run(&["demo", "--once", "--url", &node.url]);
+    assert!(demo.code == 1 && demo.out.is_empty() && demo.err.contains("--token TOKEN"), "{demo:#?}");
+}
+
+#[test]
+fn a_secret_that_cannot_be_printed_is_said_to_be_lost() {
+    let dir = TempDir::new().expect("a temporary directory");
+    let node = start(&dir);
+    let mut command = program::alluvium(&["token", "create", "lost", "--can", "read", "--token", ROOT, "--url", &node.url]);
+    let made = program::Ran::of(&command.stdout(std::fs::File::create("/dev/full").expect("Linux has it")).output().expect("it starts"));
+    assert!(made.code == 1 && made.err.contains("token lost is made, but its secret could not be printed"), "{made:#?}");
+}
+
+#[test]
 fn a_token_of_a_database_that_is_not_there_is_made_with_a_warning() {
     let dir = TempDir::new().expect("a temporary directory");
     let node = start(&dir);

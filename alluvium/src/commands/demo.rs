@@ -9,12 +9,13 @@ use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
 use clap::Args;
+use http::Method;
 use simulator::{FleetOptions, KindName, SendOptions};
 
 use super::rows::Format;
 use super::simulate::{play, summary, trusted, verdict_line};
 use super::sql::{Look, ask};
-use crate::client::{Client, ServerArgs, secret};
+use crate::client::{Client, ServerArgs, secret, whole};
 use crate::config;
 use crate::exit::Exit;
 use crate::node::Node;
@@ -92,8 +93,12 @@ pub(super) async fn run(args: DemoArgs) -> anyhow::Result<()> {
         writeln!(err, "  curl '{}/sql?db={}&format=table' -d 'SELECT * FROM latest(watch) LIMIT 3'", server.url, server.db)?;
         signals.next().await;
     }
-    if let Some((node, _folder)) = node {
-        node.stop().await;
+    match node {
+        Some((node, _folder)) => node.stop().await,
+        None if shown.is_ok() => {
+            writeln!(err, "\nThe database stays; this removes it:\n  alluvium sql --url {} 'DROP DATABASE {}'", server.url, server.db)?;
+        }
+        None => {}
     }
     shown
 }
@@ -135,8 +140,10 @@ async fn show(server: &ServerArgs) -> anyhow::Result<()> {
         duration: None,
         patience: Duration::from_secs(30),
     };
-    writeln!(out, "\n{DEVICES} phones and watches write over HTTP, some late, some twice, some after hours offline:")?;
     let client = Client::new(server)?;
+    // A token that is missing, or of another database, shows here and not after all points were refused.
+    whole(client.send(Method::POST, "/write", &[("db", &server.db)], &[], "").await?).await?;
+    writeln!(out, "\n{DEVICES} phones and watches write over HTTP, some late, some twice, some after hours offline:")?;
     let (report, mut check) = play(fleet, send).await?;
     writeln!(out, "{}", summary(&report))?;
     for (question, sql) in QUESTIONS {

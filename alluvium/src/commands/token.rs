@@ -15,6 +15,7 @@ use serde::Deserialize;
 
 use super::rows::{self, Format};
 use crate::client::{Client, ServerArgs, secret, whole};
+use crate::exit::Exit;
 use crate::print::printable;
 use crate::tokens;
 
@@ -154,7 +155,10 @@ async fn create(args: CreateArgs) -> anyhow::Result<()> {
     let with = made.database.as_deref().map_or("all databases".to_owned(), |name| format!("database {name}"));
     let mut err = std::io::stderr();
     writeln!(err, "token {} ({}; {}); its secret is shown this once:", printable(&made.name), made.permissions(), printable(&with))?;
-    writeln!(std::io::stdout(), "{}", made.token.unwrap_or_default())?;
+    writeln!(std::io::stdout(), "{}", made.token.unwrap_or_default()).map_err(|error| {
+        let way_out = "'alluvium token revoke' takes it back; if it is the only admin, 'alluvium token reset' makes another";
+        Exit::Failed(format!("token {} is made, but its secret could not be printed: {error}\n  {way_out}", made.name))
+    })?;
     // The token is made, whatever becomes of this question.
     if let Some(name) = &made.database
         && databases(&client).await.is_ok_and(|names| !names.contains(name))
