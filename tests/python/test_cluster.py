@@ -325,3 +325,28 @@ def test_a_shard_that_lost_its_majority_for_ever_goes_on_with_what_is_left(tmp_p
         assert cluster.count() == 1100
     finally:
         cluster.abandon()
+
+
+def test_an_admin_token_of_the_environment_closes_every_node(tmp_path, monkeypatch):
+    monkeypatch.setenv("ALLUVIUM_ADMIN_TOKEN", "0123456789abcdef0123")
+    cluster = DevCluster(tmp_path / "c", "--storage", "1", "--replicas", "1", "--ingest", "1", "--query", "1")
+    try:
+        for node in cluster.nodes:
+            assert cluster.ask(node, "/cluster/v1/status")[0] == 401, node
+        cluster.until(lambda a: a[0] == 204, "ingest-1", "/write?db=default&p=0123456789abcdef0123", "m,device_id=d v=1")
+    finally:
+        cluster.abandon()
+
+
+def test_nodes_that_one_start_left_out_are_started_by_the_next(tmp_path):
+    starts = [(["--storage", "3", "--ingest", "0", "--query", "1"], 4), (["--storage", "2", "--query", "0"], 2), ([], 4)]
+    for arguments, nodes in starts:
+        cluster = DevCluster(tmp_path / "c", *arguments)
+        try:
+            assert len(cluster.nodes) == nodes
+            assert ("2 of the folder's 3 storage nodes start" in "".join(cluster.said)) == (nodes == 2)
+            voters = lambda: cluster.status("storage-1")["metadata_voters"] or []
+            cluster.wait("all three vote", lambda: len(voters()) == 3)
+            assert cluster.stop() == 0
+        finally:
+            cluster.abandon()

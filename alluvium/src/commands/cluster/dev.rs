@@ -29,7 +29,8 @@ use crate::print::{Sheet, terminal_width};
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  alluvium cluster dev\n  alluvium cluster dev --ingest 1 --query 1 --shards 6 --base-port 4000\n  \
     kill -9 PID                                     and watch the others take over\n  \
-    alluvium cluster dev --restart storage-2        in another terminal")]
+    alluvium cluster dev --restart storage-2        in another terminal\n\n\
+    The nodes take their settings from DIR/alluvium.toml, and of the variables only ALLUVIUM_ADMIN_TOKEN* and ALLUVIUM_LOG*.")]
 pub(super) struct DevArgs {
     /// Ingest nodes [default: those that the folder has, 3 in a new one]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(0..=100))]
@@ -92,6 +93,13 @@ pub(super) async fn run(args: DevArgs) -> anyhow::Result<()> {
     }
     let mut dev = Dev::prepare(&args, shape).await?;
     let mut signals = ToldToEnd::listen()?;
+    let there = nodes_in(&args.data_dir, "storage");
+    if storage < there {
+        writeln!(
+            std::io::stderr(),
+            "{storage} of the folder's {there} storage nodes start; without a majority none gets ready: --storage {there}"
+        )?;
+    }
     let started = Instant::now();
     let begun = tokio::select! {
         begun = dev.start_all() => begun,
@@ -111,7 +119,7 @@ pub(super) async fn run(args: DevArgs) -> anyhow::Result<()> {
 impl DevArgs {
     /// What the flags ask for; what they leave open is as it was `before`.
     fn shape(&self, before: Option<&ClusterFile>) -> Shape {
-        let count = |asked: Option<u16>, role| asked.or_else(|| before.map(|file| file.count(role))).unwrap_or(3);
+        let count = |asked: Option<u16>, role| asked.or_else(|| Some(before?.count(role).max(nodes_in(&self.data_dir, role)))).unwrap_or(3);
         let storage = count(self.storage, "storage");
         // A cluster that is there keeps the number that it was founded with, and may have fewer nodes than a new one.
         let usual = if before.is_some() { u32::from(storage).min(3) } else { 3 };
@@ -123,6 +131,16 @@ impl DevArgs {
             shards: self.shards,
         }
     }
+}
+
+/// How many nodes of a role have lived in the folder, also where the last start left some out.
+fn nodes_in(dir: &Path, role: &str) -> u16 {
+    (1..=100).rev().find(|number| dir.join(format!("{role}-{number}")).join("identity").exists()).unwrap_or(0)
+}
+
+/// Whether a variable would give the nodes a setting that is meant for a single one. They follow what is said of logs and of the admin.
+fn is_kept_from_nodes(variable: &str) -> bool {
+    variable.starts_with("ALLUVIUM_") && !variable.starts_with("ALLUVIUM_LOG") && !variable.starts_with("ALLUVIUM_ADMIN_TOKEN")
 }
 
 /// The cluster.
@@ -196,10 +214,7 @@ impl Dev {
             .open(&member.log)
             .with_context(|| format!("could not open {}", member.log.display()))?;
         let mut command = Command::new(&self.program);
-        for (name, _) in std::env::vars_os().filter(|(name, _)| {
-            let name = name.to_string_lossy();
-            name.starts_with("ALLUVIUM_") && !name.starts_with("ALLUVIUM_LOG")
-        }) {
+        for (name, _) in std::env::vars_os().filter(|(name, _)| is_kept_from_nodes(&name.to_string_lossy())) {
             command.env_remove(name);
         }
         command

@@ -231,7 +231,15 @@ async fn status(running: &[&Member]) -> Option<Status> {
 }
 
 fn client_of(member: &Member) -> Option<Client> {
-    Client::new(&ServerArgs { url: member.http.clone(), db: String::new(), token: None, ca_file: None }).ok()
+    Client::new(&ServerArgs { url: member.http.clone(), db: String::new(), token: admin_token(), ca_file: None }).ok()
+}
+
+/// The token that the nodes were given through the environment, or else the one that commands would show.
+fn admin_token() -> Option<String> {
+    let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
+    let of_file = || std::fs::read_to_string(variable("ALLUVIUM_ADMIN_TOKEN_FILE")?).ok();
+    let token = variable("ALLUVIUM_ADMIN_TOKEN").or_else(of_file).or_else(|| variable("ALLUVIUM_TOKEN"))?;
+    Some(token.trim().to_owned())
 }
 
 #[cfg(test)]
