@@ -221,3 +221,26 @@ def test_a_drained_node_that_only_voted_for_the_metadata_is_not_missed(tmp_path)
         cluster.until(lambda a: a[0] == 204, "ingest-1", "/write?db=default", "m,device_id=d v=1i 1")
     finally:
         cluster.abandon()
+
+
+def test_whoever_waits_for_a_drain_is_told_that_it_was_stopped(tmp_path):
+    cluster = DevCluster(tmp_path / "c", "--storage", "4", "--shards", "1", "--ingest", "0", "--query", "2")
+    waiter = None
+    try:
+        cluster.wait("the shard is led", lambda: cluster.status()["shards"][0]["leader"])
+        placed = cluster.status()["shards"][0]["placed"]
+        drained, (spare,) = placed[0], set(cluster.of_role("storage")) - set(placed)
+        # The only node that could take the shard never does.
+        shards = cluster.folder / spare / "shards"
+        shards.mkdir(exist_ok=True)
+        (shards / "0").write_text("in the way")
+        command = [cluster.program, "cluster", "drain", drained, "--wait", "--url", cluster.url("query-1")]
+        waiter = subprocess.Popen(command, stderr=subprocess.PIPE, text=True)
+        cluster.wait("it drains", lambda: any(node["state"] == "draining" for node in cluster.status()["nodes"]))
+        cluster.operate("drain", drained, "--stop")
+        said = waiter.communicate(timeout=PATIENCE_S)[1]
+        assert waiter.returncode == 1 and f"the drain of {drained} was stopped" in said, said
+    finally:
+        if waiter:
+            waiter.kill()
+        cluster.abandon()

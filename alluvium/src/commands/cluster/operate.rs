@@ -26,6 +26,8 @@ use crate::print::printable;
 const HAND_OVER_SLACK: Duration = Duration::from_secs(5);
 /// A drain is looked at so often.
 const LOOK_AGAIN: Duration = Duration::from_millis(500);
+/// The node that is asked may not have heard of a drain yet; after so many looks it has.
+const LOOKS_UNTIL_SURE: u32 = 10;
 
 /// Where a node of the cluster is.
 #[derive(Args, Debug)]
@@ -327,7 +329,7 @@ pub(super) async fn drain(args: DrainArgs) -> anyhow::Result<()> {
     if !args.wait {
         return Ok(writeln!(err, "{} gives away what it holds: 'alluvium cluster status' shows how far it is", args.node)?);
     }
-    let (mut bar, mut told) = (None::<ProgressBar>, None);
+    let (mut bar, mut told, mut looks_active) = (None::<ProgressBar>, None, 0);
     loop {
         let status = status_at(&client).await?;
         let left = status.held_by(&args.node).count() as u64;
@@ -341,6 +343,14 @@ pub(super) async fn drain(args: DrainArgs) -> anyhow::Result<()> {
         if status.does_without(&args.node) {
             bar.finish_and_clear();
             return Ok(writeln!(err, "{} holds nothing any more: it can be taken out", args.node)?);
+        }
+        let is_active = status.nodes.iter().any(|node| node.name == args.node && node.state == "active");
+        looks_active = if is_active { looks_active + 1 } else { 0 };
+        if looks_active == LOOKS_UNTIL_SURE {
+            bar.finish_and_clear();
+            return Err(
+                Exit::Failed(format!("the drain of {} was stopped: it takes part again, and holds {left} shards", args.node)).into()
+            );
         }
         let waits_for = status.undecided.or_else(|| (left == 0).then(|| format!("{} has yet to leave the metadata group", args.node)));
         if let Some(why) = waits_for.as_ref().filter(|_| waits_for != told) {
