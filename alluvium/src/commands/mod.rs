@@ -80,6 +80,7 @@ enum Command {
 /// Runs the command of the arguments; the first one is the program's name.
 pub fn run(mut argv: Vec<OsString>) -> ExitCode {
     forget_empty_no_color();
+    move_common_flags_behind_the_command(&mut argv);
     if serves_by_default(argv.get(1).map(OsString::as_os_str)) {
         argv.insert(1.min(argv.len()), "serve".into());
     }
@@ -161,6 +162,24 @@ fn variable_behind(error: &clap::Error, argv: &[OsString]) -> Option<(String, St
         commands.extend(command.get_subcommands().cloned());
     }
     None
+}
+
+/// Makes `--url U cluster status` of the same meaning as `cluster status --url U`: the flags belong to the commands that have them.
+fn move_common_flags_behind_the_command(argv: &mut [OsString]) {
+    let mut flags_end = 1;
+    while let Some(word) = argv.get(flags_end).map(|word| word.to_string_lossy())
+        && ["--url", "--db", "--token", "--format"].contains(&word.split('=').next().unwrap_or_default())
+    {
+        flags_end += if word.contains('=') { 1 } else { 2 };
+    }
+    let all = command_line();
+    let (mut command, mut command_end) = (&all, flags_end);
+    while let Some(inner) = argv.get(command_end).and_then(|word| command.find_subcommand(word)) {
+        (command, command_end) = (inner, command_end + 1);
+    }
+    if let Some(words) = argv.get_mut(1..command_end) {
+        words.rotate_left(flags_end - 1);
+    }
 }
 
 fn serves_by_default(first: Option<&OsStr>) -> bool {
@@ -294,6 +313,21 @@ mod tests {
             (anyhow::Error::from(gone).context("could not print"), None),
         ] {
             assert_eq!(exit_code(&error), code, "{error:#}");
+        }
+    }
+
+    #[test]
+    fn common_flags_may_stand_before_the_command() {
+        for (given, meant) in [
+            ("alluvium --url u --token=t cluster status --format json", "alluvium cluster status --url u --token=t --format json"),
+            ("alluvium --db sql sql -- --db", "alluvium sql --db sql -- --db"),
+            ("alluvium --listen a", "alluvium --listen a"),
+            ("alluvium --url", "alluvium --url"),
+            ("alluvium", "alluvium"),
+        ] {
+            let mut argv: Vec<OsString> = given.split(' ').map(Into::into).collect();
+            move_common_flags_behind_the_command(&mut argv);
+            assert_eq!(argv.join(OsStr::new(" ")), meant);
         }
     }
 
