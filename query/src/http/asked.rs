@@ -9,6 +9,7 @@ use flate2::read::MultiGzDecoder;
 use http::header::{ACCEPT, CONTENT_ENCODING};
 use http::{HeaderMap, Method, StatusCode};
 use serde_json::Value;
+use serde_json::value::RawValue;
 
 use crate::engine::{Consistency, Engine, Parameter, Partial, RunOptions, Verbs};
 use crate::formats::{Format, preferred};
@@ -23,8 +24,12 @@ pub(super) struct Asked {
     partial: Option<String>,
     consistency: Option<String>,
     max_lag: Option<String>,
-    parameters: Option<Value>,
+    /// As they were written: `serde_json` does not always take the nearest float.
+    parameters: Option<Box<RawValue>>,
 }
+
+/// An object whose values are not read yet.
+type Written = BTreeMap<String, Box<RawValue>>;
 
 /// A request that cannot be understood.
 pub(super) struct Bad(pub StatusCode, pub String);
@@ -69,15 +74,18 @@ impl Asked {
     /// From InfluxDB 3's JSON body.
     pub(super) fn json(&mut self, body: &[u8]) -> Result<(), Bad> {
         let bad = |what: String| Bad(StatusCode::BAD_REQUEST, what);
-        let value: Value = serde_json::from_slice(body).map_err(|e| bad(format!("the body is no JSON: {e}")))?;
-        let Value::Object(fields) = value else { return Err(bad("the body is no JSON object".to_owned())) };
-        for (name, value) in fields {
+        let fields: Written = serde_json::from_slice(body).map_err(|e| match e.is_data() {
+            true => bad("the body is no JSON object".to_owned()),
+            false => bad(format!("the body is no JSON: {e}")),
+        })?;
+        for (name, written) in fields {
+            let value = flat(&written).map_err(|e| bad(format!("the body is no JSON: {e}")))?;
             match (name.as_str(), value) {
                 (_, Value::Null) => {}
                 (_, Value::String(s)) if s.is_empty() => {}
                 ("timeout", Value::Number(seconds)) => self.timeout = Some(seconds.to_string()),
                 ("max_lag", Value::Number(seconds)) => self.max_lag = Some(seconds.to_string()),
-                ("params", value) => self.parameters = Some(value),
+                ("params", _) => self.parameters = Some(written),
                 ("db" | "database", Value::String(s)) => self.database = Some(s),
                 ("q" | "query", Value::String(s)) => self.sql = Some(s),
                 ("format", Value::String(s)) => self.format = Some(s),
@@ -85,8 +93,8 @@ impl Asked {
                 ("partial", Value::String(s)) => self.partial = Some(s),
                 ("consistency", Value::String(s)) => self.consistency = Some(s),
                 ("max_lag", Value::String(s)) => self.max_lag = Some(s),
-                ("db" | "database" | "q" | "query" | "format" | "timeout" | "partial" | "consistency" | "max_lag", other) => {
-                    return Err(bad(format!("{name} must be a string, not {other}")));
+                ("db" | "database" | "q" | "query" | "format" | "timeout" | "partial" | "consistency" | "max_lag", _) => {
+                    return Err(bad(format!("{name} must be a string, not {written}")));
                 }
                 _ => {}
             }
@@ -126,11 +134,11 @@ impl Asked {
         }
         let parameters = match &self.parameters {
             None => BTreeMap::new(),
-            Some(Value::Object(fields)) => fields
+            Some(written) => serde_json::from_str::<Written>(written.get())
+                .map_err(|_| bad("params is no JSON object".to_owned()))?
                 .iter()
                 .map(|(name, value)| Ok((name.trim_start_matches('$').to_owned(), parameter(name, value)?)))
                 .collect::<Result<_, Bad>>()?,
-            Some(_) => return Err(bad("params is no JSON object".to_owned())),
         };
         let verbs = if method == Method::POST { Verbs::AskAndChange } else { Verbs::Ask };
         let consistency = match self.consistency.as_deref() {
@@ -138,6 +146,16 @@ impl Asked {
             _ => Consistency::Linearizable,
         };
         Ok(RunOptions { timeout, parameters, partial, verbs, consistency, max_lag, ..RunOptions::default() })
+    }
+}
+
+/// A value, without what a list or an object has in it. `serde_json` reads the text under a key of its own as JSON again, with a
+/// new bound on its depth each time: a request could overflow the stack.
+fn flat(written: &RawValue) -> serde_json::Result<Value> {
+    match written.get().as_bytes().first() {
+        Some(b'[') => Ok(Value::Array(Vec::new())),
+        Some(b'{') => Ok(Value::Object(serde_json::Map::new())),
+        _ => serde_json::from_str(written.get()),
     }
 }
 
@@ -149,12 +167,13 @@ fn span(text: &str) -> Option<Duration> {
     text.parse().ok().filter(|s: &f64| *s > 0.0).and_then(|s| Duration::try_from_secs_f64(s).ok())
 }
 
-fn parameter(name: &str, value: &Value) -> Result<Parameter, Bad> {
-    Ok(match value {
+fn parameter(name: &str, written: &RawValue) -> Result<Parameter, Bad> {
+    let value = flat(written).map_err(|e| Bad(StatusCode::BAD_REQUEST, format!("parameter {name}: {e}")))?;
+    Ok(match &value {
         Value::Null => Parameter::Null,
         Value::Bool(b) => Parameter::Bool(*b),
         Value::String(s) => Parameter::Text(s.clone()),
-        Value::Number(n) => match (n.as_i64(), n.as_u64(), n.as_f64()) {
+        Value::Number(n) => match (n.as_i64(), n.as_u64(), written.get().parse().ok()) {
             (Some(i), _, _) => Parameter::Int(i),
             (None, Some(u), _) => Parameter::UInt(u),
             (None, None, Some(f)) => Parameter::Float(f),

@@ -79,6 +79,7 @@ async fn parameters_are_values_and_never_sql() {
         ("SELECT celsius FROM phone WHERE device_id = $device", json!({"device": "' OR 1=1 --"}), json!([])),
         ("SELECT device_id FROM phone WHERE time > $start", json!({"start": "1970-01-01T00:00:00.000001Z"}), json!([{"device_id": "p2"}])),
         ("SELECT device_id FROM phone WHERE celsius < $limit", json!({"limit": 3}), json!([{"device_id": "p2"}])),
+        ("SELECT $v = 21.099999999999998 AS same", json!({"v": 21.099999999999998}), json!([{"same": true}])),
         ("SELECT device_id FROM phone WHERE steps = $1", json!({"1": 3}), json!([{"device_id": "p1"}])),
         (
             "SELECT time_bucket($every, time) AS t, count(*) AS n FROM phone WHERE time < $end GROUP BY t",
@@ -117,6 +118,14 @@ async fn parameters_are_values_and_never_sql() {
             "{sql}"
         );
     }
+    // Each level is a text that `serde_json` would read as JSON again.
+    let within = |inner: String| {
+        let text = inner.replace('\\', "\\u005c").replace('"', "\\u0022");
+        format!(r#"{}{{"$serde_json::private::RawValue":"{text}"}}{}"#, "[".repeat(120), "]".repeat(120))
+    };
+    let deep = (0..250).fold("1".to_owned(), |inner, _| within(inner));
+    let body = format!(r#"{{"db": "default", "q": "SELECT $x", "params": {{"x": {deep}}}}}"#);
+    assert_eq!(send(&router, post(), body).await.0, StatusCode::BAD_REQUEST);
     for (sql, params) in [("SELECT $x", json!({"y": 1})), ("SELECT $x = $x", json!({"x": "x".repeat(600_000)}))] {
         let body = json!({"db": "default", "q": sql, "params": params}).to_string();
         assert_eq!(send(&router, post(), body).await.0, StatusCode::BAD_REQUEST, "{sql}");
