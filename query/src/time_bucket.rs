@@ -75,6 +75,9 @@ impl ScalarUDFImpl for TimeBucket {
     fn invoke_with_args(&self, mut args: ScalarFunctionArgs) -> Result<ColumnarValue> {
         let interval = match &args.args[0] {
             ColumnarValue::Scalar(ScalarValue::Utf8(Some(text))) => ScalarValue::IntervalMonthDayNano(Some(interval(text)?)),
+            ColumnarValue::Scalar(ScalarValue::IntervalMonthDayNano(Some(interval))) if !is_forward(*interval) => {
+                return exec_err!("the interval of time_bucket must be longer than nothing");
+            }
             ColumnarValue::Scalar(interval @ ScalarValue::IntervalMonthDayNano(Some(_))) => interval.clone(),
             ColumnarValue::Scalar(_) => return Ok(ColumnarValue::Scalar(ScalarValue::try_from(args.return_field.data_type())?)),
             ColumnarValue::Array(_) => return plan_err!("time_bucket takes one interval for all rows"),
@@ -131,15 +134,21 @@ fn nulls(values: &ColumnarValue) -> usize {
     }
 }
 
+fn is_forward(interval: IntervalMonthDayNano) -> bool {
+    let nanoseconds = i128::from(interval.days) * i128::from(Timestamp::DAY) + i128::from(interval.nanoseconds);
+    interval.months >= 0 && nanoseconds >= 0 && (interval.months, nanoseconds) != (0, 0)
+}
+
 /// `5m`, `1h30m`, `60.000s`, and `1M` for a month as Grafana means it; anything else as PostgreSQL's intervals.
 fn interval(text: &str) -> Result<IntervalMonthDayNano> {
     // A bare number has no unit; PostgreSQL would take it for seconds, Arrow for months.
-    let bare = text.trim().parse::<f64>().is_ok();
+    // Nor has a part of a month a length; Arrow would take it for minutes.
+    let bare = text.trim().trim_end_matches('M').parse::<f64>().is_ok();
     let months = text.trim().strip_suffix('M').and_then(|number| number.parse().ok());
     let months = months.map(|months| IntervalMonthDayNano::new(months, 0, 0));
     let parsed = months.or_else(|| compact(text)).or_else(|| parse_interval_month_day_nano(text).ok().filter(|_| !bare));
     match parsed {
-        Some(i) if i.months < 0 || i.days < 0 || i.nanoseconds < 0 || i == IntervalMonthDayNano::new(0, 0, 0) => {
+        Some(i) if !is_forward(i) => {
             exec_err!("the interval '{text}' must be longer than nothing")
         }
         Some(i) => Ok(i),

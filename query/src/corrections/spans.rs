@@ -4,11 +4,13 @@
 //! a day. Here the longer one is larger; a month has 30 days and a day 24 hours, as in PostgreSQL.
 //!
 //! `extract(epoch FROM a - b)`: the seconds of a span, however long. DataFusion's `date_part` counts them in 32 bits first and gives NULL
-//! beyond 68 years, which is what one stray point of 1970 makes of `max(time) - min(time)`.
+//! beyond 68 years, which is what one stray point of 1970 makes of `max(time) - min(time)`. Its milliseconds and smaller parts lose the fraction beyond two
+//! seconds, and wrap around; here they are right, or an error where they do not fit.
 
 use std::sync::Arc;
 
 use datafusion::arrow::array::{ArrayRef, AsArray, Decimal128Array};
+use datafusion::arrow::compute::kernels::cast_utils::IntervalUnit as Unit;
 use datafusion::arrow::datatypes::{
     DECIMAL128_MAX_PRECISION, DataType, IntervalMonthDayNano, IntervalMonthDayNanoType, IntervalUnit, TimeUnit,
 };
@@ -99,13 +101,23 @@ impl ScalarUDFImpl for Length {
     }
 }
 
-/// The seconds of a span, counted in 64 bits.
+/// The seconds of a span, or its parts of a second, counted in 64 bits.
 fn seconds(part: Expr, schema: &DFSchema) -> Transformed<Expr> {
     let Expr::ScalarFunction(ScalarFunction { func, args }) = &part else { return Transformed::no(part) };
     let ("date_part", [what, span]) = (func.name(), &args[..]) else { return Transformed::no(part) };
-    let is_epoch = what.as_literal().and_then(|what| what.try_as_str()?).is_some_and(|what| what.eq_ignore_ascii_case("epoch"));
-    let Ok(DataType::Duration(unit)) = span.get_type(schema) else { return Transformed::no(part) };
-    if !is_epoch {
+    let (Some(what), Ok(DataType::Duration(unit))) = (what.as_literal().and_then(|what| what.try_as_str()?), span.get_type(schema)) else {
+        return Transformed::no(part);
+    };
+    let fraction = match what.parse() {
+        Ok(Unit::Millisecond) => Some(TimeUnit::Millisecond),
+        Ok(Unit::Microsecond) => Some(TimeUnit::Microsecond),
+        Ok(Unit::Nanosecond) => Some(TimeUnit::Nanosecond),
+        _ => None,
+    };
+    if let (Some(fraction), Ok(kind)) = (fraction, part.get_type(schema)) {
+        return Transformed::yes(cast(cast(cast(span.clone(), DataType::Duration(fraction)), DataType::Int64), kind));
+    }
+    if !what.eq_ignore_ascii_case("epoch") {
         return Transformed::no(part);
     }
     let in_a_second = match unit {

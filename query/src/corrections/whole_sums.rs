@@ -23,6 +23,7 @@ use datafusion::logical_expr::{
 };
 
 use super::moving_sums::Moving;
+use super::span_sums::SpanSum;
 
 const WIDE: DataType = DataType::Decimal128(DECIMAL128_MAX_PRECISION, 0);
 
@@ -87,10 +88,16 @@ impl AggregateUDFImpl for Sum {
     }
 
     fn accumulator(&self, args: AccumulatorArgs<'_>) -> Result<Box<dyn Accumulator>> {
+        if SpanSum::suits(args.return_field.data_type(), args.is_distinct) {
+            return Ok(Box::new(SpanSum::new(args.return_field.data_type(), self.name() == "avg")));
+        }
         made(&args, |args| self.inner.accumulator(args)).map(|made| made.map_or_else(|inner| inner, |sum| Box::new(sum) as _))
     }
 
     fn create_sliding_accumulator(&self, args: AccumulatorArgs<'_>) -> Result<Box<dyn Accumulator>> {
+        if SpanSum::suits(args.return_field.data_type(), args.is_distinct) {
+            return Ok(Box::new(SpanSum::new(args.return_field.data_type(), self.name() == "avg")));
+        }
         // Of decimals there is none.
         if args.is_distinct {
             return self.inner.create_sliding_accumulator(args);
@@ -103,7 +110,7 @@ impl AggregateUDFImpl for Sum {
     }
 
     fn groups_accumulator_supported(&self, args: AccumulatorArgs<'_>) -> bool {
-        self.inner.groups_accumulator_supported(args)
+        !SpanSum::suits(args.return_field.data_type(), args.is_distinct) && self.inner.groups_accumulator_supported(args)
     }
 
     fn create_groups_accumulator(&self, args: AccumulatorArgs<'_>) -> Result<Box<dyn GroupsAccumulator>> {
@@ -111,6 +118,9 @@ impl AggregateUDFImpl for Sum {
     }
 
     fn state_fields(&self, args: StateFieldsArgs<'_>) -> Result<Vec<FieldRef>> {
+        if SpanSum::suits(args.return_field.data_type(), args.is_distinct) {
+            return Ok(SpanSum::state_fields(args.name));
+        }
         self.inner.state_fields(args)
     }
 

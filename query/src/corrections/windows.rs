@@ -8,6 +8,7 @@ use std::ops::ControlFlow;
 
 use datafusion::sql::sqlparser::ast::{
     Expr, NamedWindowDefinition, NamedWindowExpr, Query, Select, SetExpr, Statement, VisitMut, VisitorMut, WindowSpec, WindowType,
+    visit_expressions,
 };
 
 use crate::Result;
@@ -76,6 +77,14 @@ impl Windows {
     fn begin(&mut self, select: &Select) -> ControlFlow<Error> {
         let mut named = Named::new();
         for NamedWindowDefinition(name, window) in &select.named_window {
+            // One that names its own window would be written out without end.
+            visit_expressions(window, |part| match part {
+                Expr::Function(call) if call.over.is_some() => {
+                    let message = format!("window {name} has a window function in it: compute that in a query within");
+                    ControlFlow::Break(Error::sql_at(message, name.span.start))
+                }
+                _ => ControlFlow::Continue(()),
+            })?;
             let window = match window.clone() {
                 NamedWindowExpr::NamedWindow(other) => WindowType::NamedWindow(other),
                 NamedWindowExpr::WindowSpec(window) => WindowType::WindowSpec(window),

@@ -200,6 +200,7 @@ fn type_in_utc(kind: &DataType) -> Option<DataType> {
         DataType::List(field) => DataType::List(inner(field)?),
         DataType::LargeList(field) => DataType::LargeList(inner(field)?),
         DataType::FixedSizeList(field, length) => DataType::FixedSizeList(inner(field)?, *length),
+        DataType::Map(entries, is_sorted) => DataType::Map(inner(entries)?, *is_sorted),
         DataType::Struct(fields) if fields.iter().any(|field| inner(field).is_some()) => {
             DataType::Struct(fields.iter().map(|field| inner(field).unwrap_or_else(|| field.clone())).collect::<Fields>())
         }
