@@ -1,4 +1,4 @@
-//! `arrow_cast` and `arrow_try_cast`, whose types are texts: no deeper and no wider than others.
+//! `arrow_cast` and `arrow_try_cast`, whose types are texts: no deeper and no wider than others, and only those that all steps know.
 //!
 //! Reading the text of a type recurses as deep as it is nested, and a value of fixed size takes all of that also where it is NULL.
 
@@ -14,7 +14,7 @@ use datafusion::logical_expr::{
 };
 
 /// Types within each other.
-const MAX_DEPTH: usize = 50;
+pub(crate) const MAX_DEPTH: usize = 50;
 /// Bytes of a value of fixed size: it stands in each row of a batch.
 const MAX_FIXED_BYTES: usize = 16 << 10;
 
@@ -71,8 +71,25 @@ fn check(text: Option<&ScalarValue>) -> Result<()> {
         return plan_err!("the type of a cast is nested too deeply, the limit is {MAX_DEPTH}");
     }
     match text.parse::<DataType>() {
+        Ok(ref kind) if let Some(odd) = odd_part(kind) => {
+            plan_err!("a cast to {odd} is not there: plain types, lists, structs and dictionaries of Utf8 are")
+        }
         Ok(kind) if fixed_bytes(&kind) > MAX_FIXED_BYTES => plan_err!("a value of type {kind} takes more than {MAX_FIXED_BYTES} bytes"),
         _ => Ok(()),
+    }
+}
+
+/// The part of a type that Arrow reads but cannot always make, or a format not write.
+fn odd_part(kind: &DataType) -> Option<&DataType> {
+    use DataType as T;
+    match kind {
+        T::FixedSizeBinary(..=0) | T::FixedSizeList(_, ..=0) => Some(kind),
+        T::Decimal32(_, ..0) | T::Decimal64(_, ..0) | T::Decimal128(_, ..0) | T::Decimal256(_, ..0) => Some(kind),
+        T::List(field) | T::LargeList(field) | T::FixedSizeList(field, _) => odd_part(field.data_type()),
+        T::Struct(fields) => fields.iter().find_map(|field| odd_part(field.data_type())),
+        T::Dictionary(key, value) if key.is_dictionary_key_type() && matches!(**value, T::Utf8 | T::LargeUtf8) => None,
+        T::Dictionary(..) | T::Map(..) | T::Union(..) | T::RunEndEncoded(..) | T::ListView(_) | T::LargeListView(_) => Some(kind),
+        _ => None,
     }
 }
 
@@ -96,8 +113,7 @@ fn fixed_bytes(kind: &DataType) -> usize {
         DataType::FixedSizeList(field, length) => fixed_bytes(field.data_type()).max(1).saturating_mul(*length as usize),
         DataType::Struct(fields) => fields.iter().fold(0, |sum, field| sum.saturating_add(fixed_bytes(field.data_type()))),
         // A list has no values where it is NULL, but may have one.
-        DataType::List(field) | DataType::LargeList(field) | DataType::Map(field, _) => fixed_bytes(field.data_type()),
-        DataType::Dictionary(_, kind) => fixed_bytes(kind),
+        DataType::List(field) | DataType::LargeList(field) => fixed_bytes(field.data_type()),
         kind => kind.primitive_width().unwrap_or(size_of::<u128>()),
     }
 }

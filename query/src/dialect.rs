@@ -94,7 +94,7 @@ impl Dialect for Statements {
         supports_optimize_table, supports_install, supports_detach, supports_with_fill, supports_limit_by,
         supports_interpolate, supports_comment_optimizer_hint,
         supports_constraint_keyword_without_name, supports_key_column_option, supports_comma_separated_trim,
-        supports_cte_without_as, supports_select_item_multi_column_alias, supports_xml_expressions,
+        supports_select_item_multi_column_alias, supports_xml_expressions,
     }
 }
 

@@ -283,7 +283,8 @@ impl Error {
 const LATER: [&str; 7] = ["time_bucket_gapfill", "locf", "interpolate", "first", "last", "rate", "delta"];
 
 /// What DataFusion takes for a mistake of its own, and is one of the statement.
-const MISTAKES: [&str; 2] = ["Failed to coerce types", "unnest on struct can only be applied"];
+const MISTAKES: [&str; 4] =
+    ["Failed to coerce types", "unnest on struct can only be applied", "could not cast array of type List", "Failed to convert DateTime"];
 
 /// Parts of a statement within each other: sqlparser's limit. An operator within parentheses counts besides them.
 const MAX_NESTED: usize = 50;

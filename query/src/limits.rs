@@ -38,6 +38,8 @@ const MAX_RELATIONS: usize = 100;
 const MAX_WORDS: usize = 1_000;
 /// Open parentheses and brackets.
 const MAX_DEPTH: usize = 100;
+/// Types with others in angle brackets, in the whole statement. They too nest without the parser's bound.
+const MAX_TYPES: usize = 100;
 /// Items of one SELECT, GROUP BY, ORDER BY or PARTITION BY; values of one call or list that are not written out.
 const MAX_ITEMS: usize = 4_096;
 /// Those of all such lists.
@@ -109,16 +111,18 @@ pub(crate) fn tokens(sql: &str, max_bytes: usize) -> Result<Vec<TokenWithSpan>> 
 fn check(tokens: &[TokenWithSpan]) -> Result<()> {
     let mut open = vec![Level::new(0)];
     let mut opened_at = vec![0; tokens.len()];
-    let mut uses_of: HashMap<&str, usize> = HashMap::new();
-    let (mut relations, mut words) = (0, 0);
+    let mut uses_of: HashMap<String, usize> = HashMap::new();
+    let (mut relations, mut words, mut types) = (0, 0, 0);
     for (at, token) in tokens.iter().enumerate() {
         let outermost = open.len() == 1;
         let here = open.last_mut().expect("the outermost level is never closed");
         let next_is =
             |any_of: &[Keyword]| matches!(tokens.get(at + 1).map(|next| &next.token), Some(Token::Word(w)) if any_of.contains(&w.keyword));
         words = if matches!(token.token, Token::Word(_)) { words + 1 } else { 0 };
-        if let Token::Word(word) = &token.token
-            && let Some(uses) = uses_of.get(word.value.as_str())
+        // A text is no use of one: `corrections/ignored.rs` refuses that.
+        if !uses_of.is_empty()
+            && matches!(token.token, Token::Word(_))
+            && let Some(uses) = name_of(&token.token).and_then(|name| uses_of.get(&name))
         {
             here.uses = here.uses.saturating_add(*uses);
         }
@@ -135,7 +139,8 @@ fn check(tokens: &[TokenWithSpan]) -> Result<()> {
                 open.pop();
                 opened_at[at] = start;
                 if let Some(name) = defined(tokens, start, &opened_at) {
-                    uses_of.insert(name, uses.saturating_add(1));
+                    let most = uses_of.entry(name).or_default();
+                    *most = uses.saturating_add(1).max(*most);
                 }
                 let outer = open.last_mut().expect("the outermost level is never closed");
                 outer.uses = outer.uses.saturating_add(uses);
@@ -160,6 +165,7 @@ fn check(tokens: &[TokenWithSpan]) -> Result<()> {
                         here.next_chain();
                     }
                 }
+                Keyword::STRUCT | Keyword::ARRAY if tokens.get(at + 1).is_some_and(|next| next.token == Token::Lt) => types += 1,
                 Keyword::FROM if compares(&tokens[..at]) => {}
                 Keyword::SELECT | Keyword::FROM | Keyword::WHERE => here.next_clause(),
                 Keyword::GROUP if next_is(&[Keyword::BY]) => here.sets = 1,
@@ -177,6 +183,9 @@ fn check(tokens: &[TokenWithSpan]) -> Result<()> {
         let here = open.last().expect("the outermost level is never closed");
         if depth > MAX_DEPTH {
             return Err(too_large("parentheses are nested too deeply", MAX_DEPTH, ""));
+        }
+        if types > MAX_TYPES {
+            return Err(too_large("too many types such as STRUCT<…> and ARRAY<…>", MAX_TYPES, ""));
         }
         if here.chain() > MAX_CHAIN {
             return Err(too_large("too many operators in one expression (use IN for long lists)", MAX_CHAIN, ""));
@@ -231,7 +240,7 @@ fn compares(before: &[TokenWithSpan]) -> bool {
 }
 
 /// The name that the parenthesis at `open` gives a query to: `name AS (`, `name (columns) AS [NOT] MATERIALIZED (`.
-fn defined<'a>(tokens: &'a [TokenWithSpan], open: usize, opened_at: &[usize]) -> Option<&'a str> {
+fn defined(tokens: &[TokenWithSpan], open: usize, opened_at: &[usize]) -> Option<String> {
     let word = |at: usize| match &tokens.get(at)?.token {
         Token::Word(word) => Some(word),
         _ => None,
@@ -247,7 +256,16 @@ fn defined<'a>(tokens: &'a [TokenWithSpan], open: usize, opened_at: &[usize]) ->
     if tokens[at].token == Token::RParen {
         at = opened_at[at].checked_sub(1)?;
     }
-    word(at).map(|w| w.value.as_str())
+    name_of(&tokens[at].token)
+}
+
+/// The name that a token may be, whatever its case and its quotes.
+fn name_of(token: &Token) -> Option<String> {
+    match token {
+        Token::Word(word) => Some(word.value.to_lowercase()),
+        Token::SingleQuotedString(text) => Some(text.to_lowercase()),
+        _ => None,
+    }
 }
 
 /// Refuses a statement with too long lists.
@@ -279,7 +297,10 @@ fn is_computed(mut value: &Expr) -> bool {
     while let Expr::UnaryOp { expr, .. } | Expr::Cast { expr, .. } | Expr::Nested(expr) = value {
         value = expr;
     }
-    !matches!(value, Expr::Value(_) | Expr::TypedString(_) | Expr::Interval(_))
+    match value {
+        Expr::Tuple(parts) => parts.iter().any(is_computed),
+        _ => !matches!(value, Expr::Value(_) | Expr::TypedString(_) | Expr::Interval(_)),
+    }
 }
 
 impl Visitor for Lists {
@@ -306,6 +327,14 @@ impl Visitor for Lists {
 
     fn pre_visit_expr(&mut self, expression: &Expr) -> ControlFlow<Error> {
         match expression {
+            // They are no columns, and count only among all.
+            Expr::InList { list, .. } => {
+                self.items += list.iter().filter(|value| is_computed(value)).count();
+                self.count(0)
+            }
+            Expr::Case { conditions, .. } => {
+                self.count(conditions.iter().filter(|when| is_computed(&when.condition)).count().saturating_sub(1))
+            }
             Expr::Array(list) => self.count(list.elem.iter().filter(|value| is_computed(value)).count()),
             Expr::Function(call) => {
                 if let Some(WindowType::WindowSpec(window)) = &call.over {

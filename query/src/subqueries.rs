@@ -4,11 +4,16 @@
 //! cannot be cut into stages, or as joins, which answer several rows where there may be one. And it takes a condition that names no
 //! column below an aggregate: `HAVING (SELECT …) > 5` would leave a count of nothing where there is to be no row.
 
+use std::cell::Cell;
+
 use datafusion::common::tree_node::{Transformed, TreeNode, TreeNodeRecursion};
 use datafusion::common::{Result, ScalarValue};
 use datafusion::logical_expr::{Expr, LogicalPlan, Subquery};
 
 use crate::expressions::changed;
+
+/// Bytes of the values that are put into a plan, each as often as it stands there.
+const MAX_PUT_BYTES: usize = 128 << 20;
 
 /// All of them in a plan, those within others after these.
 pub(crate) fn subqueries(plan: &LogicalPlan) -> Result<Vec<Subquery>> {
@@ -50,10 +55,19 @@ impl Answers {
         if self.is_empty() {
             return Ok(plan);
         }
+        let bytes = Cell::new(0);
         let value = |e: Expr| {
             let Expr::ScalarSubquery(subquery) = &e else { return Ok(Transformed::no(e)) };
             Ok(match self.0.iter().find(|(known, _)| known == subquery) {
-                Some((_, value)) => Transformed::new(Expr::Literal(value.clone(), None), true, TreeNodeRecursion::Jump),
+                Some((_, value)) => {
+                    bytes.set(bytes.get() + value.size());
+                    if bytes.get() > MAX_PUT_BYTES {
+                        let message =
+                            format!("the values of subqueries take more than {MAX_PUT_BYTES} bytes in its plan: join their rows instead");
+                        return Err(crate::Error::OverMemory { message }.inside());
+                    }
+                    Transformed::new(Expr::Literal(value.clone(), None), true, TreeNodeRecursion::Jump)
+                }
                 None => Transformed::no(e),
             })
         };

@@ -2,17 +2,19 @@
 //!
 //! Clauses that sqlparser reads only where it is told to, such as `PREWHERE`, are not read in the first place (`dialect`).
 
+use std::collections::HashSet;
 use std::ops::ControlFlow;
 
 use datafusion::execution::session_state::SessionState;
 use datafusion::sql::sqlparser::ast::{
-    ArrayElemTypeDef, CharacterLength, DataType, DuplicateTreatment, ExactNumberInfo, Expr, Function, FunctionArguments, GroupByExpr, Join,
-    JoinConstraint, JoinOperator, Query, Select, SelectFlavor, SelectItem, SetExpr, SetOperator, SetQuantifier, Spanned, Statement,
-    TableFactor, TableWithJoins, TypedString, Visit, Visitor,
+    ArrayElemTypeDef, CharacterLength, DataType, DuplicateTreatment, ExactNumberInfo, Expr, Function, FunctionArguments, GroupByExpr,
+    Ident, Join, JoinConstraint, JoinOperator, Query, Select, SelectFlavor, SelectItem, SetExpr, SetOperator, SetQuantifier, Spanned,
+    Statement, TableFactor, TableWithJoins, TypedString, Visit, Visitor,
 };
 use datafusion::sql::sqlparser::tokenizer::Span;
 
 use crate::Result;
+use crate::casts::MAX_DEPTH;
 use crate::error::Error;
 use crate::limits::check_relations;
 
@@ -20,19 +22,22 @@ const EVERY_PAIR: &str = "JOIN needs ON or USING: CROSS JOIN is for every row wi
 
 /// Refuses a statement with such a clause in it.
 pub(crate) fn check(statement: &Statement, session: &SessionState) -> Result<()> {
-    statement.visit(&mut Clauses { session, relations: 0 }).break_value().map_or(Ok(()), Err)
+    statement.visit(&mut Clauses { session, relations: 0, defined: HashSet::new() }).break_value().map_or(Ok(()), Err)
 }
 
 struct Clauses<'a> {
     session: &'a SessionState,
     /// What stands in FROM beside others.
     relations: usize,
+    /// What WITH has named, in lower case.
+    defined: HashSet<String>,
 }
 
 impl Visitor for Clauses<'_> {
     type Break = Error;
 
     fn pre_visit_query(&mut self, query: &Query) -> ControlFlow<Error> {
+        self.defined.extend(query.with.iter().flat_map(|with| &with.cte_tables).map(|named| named.alias.name.value.to_lowercase()));
         let mut bodies = vec![&*query.body];
         while let Some(body) = bodies.pop() {
             let SetExpr::SetOperation { op, set_quantifier, left, right } = body else { continue };
@@ -81,6 +86,10 @@ impl Visitor for Clauses<'_> {
     fn pre_visit_table_factor(&mut self, table: &TableFactor) -> ControlFlow<Error> {
         use TableFactor::{Derived, Function, NestedJoin, Table};
         let why = match table {
+            // Such uses are not counted before they are planned.
+            Table { name, .. } if name.0.iter().filter_map(|part| part.as_ident()).any(|name| self.is_defined_as_text(name)) => {
+                "a query of WITH is named without quotes, or in double ones"
+            }
             Table { sample: Some(_), .. } | Derived { sample: Some(_), .. } => {
                 "TABLESAMPLE is not there: WHERE random() < 0.1 leaves about a tenth of the rows"
             }
@@ -102,12 +111,15 @@ impl Visitor for Clauses<'_> {
             return refuse(why.to_owned(), expression.span());
         }
         if let Expr::Cast { data_type: kind, .. } | Expr::TypedString(TypedString { data_type: kind, .. }) = expression
-            && let Some(instead) = instead_of_length(kind)
+            && let Some(instead) = instead_of(kind, 0)
         {
             return refuse(format!("{kind} is not there: {instead}"), expression.span());
         }
         let Expr::Function(call) = expression else { return ControlFlow::Continue(()) };
         let name = &call.name;
+        if name.0.iter().filter_map(|part| part.as_ident()).any(|part| part.value.starts_with("alluvium.")) {
+            return refuse(format!("{name} is for the plans that are made of statements, not for statements"), name.span());
+        }
         if call.parameters != FunctionArguments::None {
             return refuse(format!("{name}(…)(…) is not there: all arguments belong into one pair of parentheses"), name.span());
         }
@@ -121,6 +133,10 @@ impl Visitor for Clauses<'_> {
 }
 
 impl Clauses<'_> {
+    fn is_defined_as_text(&self, name: &Ident) -> bool {
+        name.quote_style == Some('\'') && self.defined.contains(&name.value.to_lowercase())
+    }
+
     fn gives_a_value_a_row(&self, call: &Function) -> bool {
         let [name] = &call.name.0[..] else { return false };
         let Some(name) = name.as_ident() else { return false };
@@ -154,17 +170,22 @@ fn every_pair(tables: &TableWithJoins) -> Option<&Join> {
     tables.joins.iter().find(says_nothing)
 }
 
-/// What to write for a type with a length, or one that has such a type in it.
-fn instead_of_length(kind: &DataType) -> Option<&'static str> {
+/// What to write for a type with a length, or one that has such a type in it; it stands within `depth` others.
+fn instead_of(kind: &DataType, depth: usize) -> Option<&'static str> {
+    use ExactNumberInfo::PrecisionAndScale;
     match kind {
+        _ if depth > MAX_DEPTH => Some("it is nested too deeply"),
+        // Each row would take all of it, also where it is NULL.
+        DataType::Array(ArrayElemTypeDef::SquareBracket(_, Some(_))) => Some("a list has no length in its type, as in BIGINT[]"),
+        DataType::Decimal(PrecisionAndScale(_, ..0)) | DataType::Numeric(PrecisionAndScale(_, ..0)) => Some("round(x, -2) gives hundreds"),
         DataType::Char(Some(CharacterLength::IntegerLength { .. }))
         | DataType::Varchar(Some(CharacterLength::IntegerLength { .. }))
         | DataType::String(Some(_)) => Some("left(x, 3) cuts a text"),
         DataType::Float(ExactNumberInfo::Precision(_) | ExactNumberInfo::PrecisionAndScale(..)) => Some("REAL has 32 bits, DOUBLE 64"),
         DataType::Array(
             ArrayElemTypeDef::AngleBracket(kind) | ArrayElemTypeDef::SquareBracket(kind, _) | ArrayElemTypeDef::Parenthesis(kind),
-        ) => instead_of_length(kind),
-        DataType::Struct(fields, _) => fields.iter().find_map(|field| instead_of_length(&field.field_type)),
+        ) => instead_of(kind, depth + 1),
+        DataType::Struct(fields, _) => fields.iter().find_map(|field| instead_of(&field.field_type, depth + 1)),
         _ => None,
     }
 }

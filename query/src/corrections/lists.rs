@@ -46,7 +46,8 @@ fn with_own_columns(part: Expr) -> Result<Transformed<Expr>> {
     if !matches!(part, Expr::InList(_) | Expr::Not(_)) {
         return Ok(Transformed::no(part));
     }
-    let name = part.schema_name().to_string();
+    // Short: each of its columns has it.
+    let name = model::secret_hash(part.schema_name().to_string().as_bytes()).to_string();
     part.transform_down(|part| {
         Ok(match part {
             Expr::Column(_) => Transformed::new(part.alias(&name), true, TreeNodeRecursion::Jump),

@@ -11,10 +11,11 @@ mod text;
 use std::collections::HashSet;
 
 use datafusion::arrow::array::RecordBatch;
-use datafusion::arrow::datatypes::SchemaRef;
+use datafusion::arrow::datatypes::{DataType, SchemaRef};
 
 pub(crate) use self::accept::preferred;
 use crate::Result;
+use crate::casts::MAX_DEPTH;
 use crate::error::Error;
 
 /// How an answer is written.
@@ -95,6 +96,10 @@ impl Format {
                 "the answer has two columns called '{name}': name the columns, and give one of them another name with AS"
             )));
         }
+        // Encoders call themselves for each level, on whatever thread sends the answer.
+        if let Some(deep) = schema.fields().iter().find(|field| is_deeper(field.data_type(), MAX_DEPTH)) {
+            return Err(Error::sql(format!("column '{}' is nested too deeply, the limit is {MAX_DEPTH}", deep.name())));
+        }
         Ok(match self {
             Format::Json => Box::new(text::Json::array()),
             Format::JsonLines => Box::new(text::Json::lines()),
@@ -104,6 +109,18 @@ impl Format {
             Format::Table => Box::new(drawn::Table::new(schema)),
         })
     }
+}
+
+/// Whether a type has more levels of lists and structs than these.
+fn is_deeper(kind: &DataType, levels: usize) -> bool {
+    let inner = match kind {
+        DataType::List(field) | DataType::LargeList(field) | DataType::FixedSizeList(field, _) | DataType::Map(field, _) => {
+            std::slice::from_ref(field)
+        }
+        DataType::Struct(fields) => fields,
+        _ => return false,
+    };
+    levels == 0 || inner.iter().any(|field| is_deeper(field.data_type(), levels - 1))
 }
 
 /// A name that two columns have.

@@ -187,3 +187,13 @@ fn a_time_that_no_calendar_reaches_is_an_error_and_no_value() {
         }
     }
 }
+
+#[test]
+fn no_format_takes_a_type_that_is_nested_without_end() {
+    let nested = |levels| (0..levels).fold(DataType::Int64, |kind, _| DataType::new_list(kind, true));
+    let schema = |levels| Arc::new(Schema::new(vec![Field::new("x", nested(levels), true)]));
+    for format in [Format::Json, Format::Csv, Format::Parquet, Format::Arrow, Format::Table] {
+        assert!(format.encoder(&schema(MAX_DEPTH)).is_ok());
+        assert!(format.encoder(&schema(MAX_DEPTH + 1)).is_err_and(|error| error.to_string().contains("'x' is nested too deeply")));
+    }
+}

@@ -203,6 +203,7 @@ pub(crate) fn parse(session: &SessionState, sql: &str) -> Result<Statement> {
                 short_texts::write_out(asked);
                 ignored::check(asked, session)?;
                 windows::write_out(asked)?;
+                crate::copies::check(asked)?;
                 using::write_out(asked)?;
             }
             Ok(statement)

@@ -117,12 +117,27 @@ async fn deep_and_huge_statements_are_refused_and_never_end_the_process() {
         format!("SELECT arrow_cast(NULL, '{}Int64{}') IS NULL", "List(".repeat(100_000), ")".repeat(100_000)),
         "SELECT arrow_cast(NULL, 'FixedSizeList(2147483647 x Int64)') IS NULL".to_owned(),
         "SELECT arrow_try_cast(NULL, 'FixedSizeBinary(2147483647)') IS NULL".to_owned(),
+        "SELECT arrow_cast([NULL], 'ListView(FixedSizeList(2000000000, FixedSizeList(100000, Int64)))')".to_owned(),
+        "SELECT arrow_cast(NULL, 'Dictionary(Utf8, Utf8)')".to_owned(),
+        "SELECT arrow_cast(NULL, 'Union(Sparse)')".to_owned(),
+        "SELECT arrow_cast(x'', 'FixedSizeBinary(0)')".to_owned(),
+        "SELECT NULL::bigint[2000000000][100000]".to_owned(),
+        "SELECT 0::decimal(5, -2)".to_owned(),
+        format!("SELECT NULL::int{}", "[]".repeat(900)),
+        "SELECT array_sum([[1]])".to_owned(),
+        format!("SELECT 1::{}", "struct<a,".repeat(90_000)),
+        format!("SELECT value > 1{} FROM generate_series(1, 2)", " BETWEEN false AND true".repeat(30)),
+        format!("SELECT value IN ({}1) FROM generate_series(1, 2)", "abs(value),".repeat(50_000)),
+        doubling(|this, before| format!("c{this} (SELECT a.x FROM c{before} a, c{before} b)")),
+        doubling(|this, before| format!("'c{this}' AS (SELECT a.x FROM 'c{before}' a, 'c{before}' b)")),
+        doubling(|this, before| format!("c{this} AS (SELECT a.x FROM C{before} a, C{before} b)")),
+        "SELECT \"alluvium.length\"(1)".to_owned(),
         format!("SELECT 1 GROUP BY CUBE({})", (0..20).map(|i| i.to_string()).collect::<Vec<_>>().join(", ")),
     ] {
         let started = Instant::now();
         let e = error(&node, &sql).await;
-        assert_eq!(e.kind(), model::ErrorKind::YourRequest, "{}: {e}", &sql[..60]);
-        assert!(started.elapsed() < Duration::from_secs(60), "{}: {:?}", &sql[..60], started.elapsed());
+        assert_eq!(e.kind(), model::ErrorKind::YourRequest, "{}: {e}", &sql[..sql.len().min(60)]);
+        assert!(started.elapsed() < Duration::from_secs(60), "{}: {:?}", &sql[..sql.len().min(60)], started.elapsed());
     }
     // The same as a parameter.
     let nested = query::Parameter::Text(format!("{}Int64{}", "List(".repeat(100_000), ")".repeat(100_000)));
@@ -279,5 +294,20 @@ async fn a_text_that_tells_of_a_full_disk_and_is_no_number_is_the_statements_mis
     let node = Node::start().await;
     let error = error(&node, "SELECT CAST(said AS BIGINT) FROM (VALUES ('No space left on device (os error 28)')) log(said)").await;
     assert!(matches!(error, Error::Sql { .. }), "{error}");
+    node.cluster.shutdown().await;
+}
+
+/// A WITH of forty queries, each made of its number and that of the one before.
+fn doubling(query: fn(usize, usize) -> String) -> String {
+    format!("WITH c0 AS (SELECT 1 AS x), {} SELECT * FROM c40", (1..=40).map(|n| query(n, n - 1)).collect::<Vec<_>>().join(", "))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_value_of_a_subquery_is_not_copied_without_bound() {
+    let node = Node::start().await;
+    let uses: Vec<String> =
+        (0..400).map(|n| format!("(SELECT repeat('x', value * 10000000) FROM generate_series(1, 1)) AS a{n}")).collect();
+    let refused = error(&node, &format!("SELECT {}", uses.join(", "))).await;
+    assert!(refused.to_string().contains("the values of subqueries take more than"), "{refused}");
     node.cluster.shutdown().await;
 }
