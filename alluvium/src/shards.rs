@@ -53,6 +53,12 @@ impl Collector for ShardFigures {
             let is_leader = i64::from(status.leader.as_ref() == Some(this));
             leads.encode_family(&[("shard", status.shard.0.to_string())])?.encode_gauge(&is_leader)?;
         }
+        let help = "1 where this node's replica of the shard has no room for writes";
+        let mut stalled = encoder.encode_descriptor("alluvium_shard_stalled", help, None, MetricType::Gauge)?;
+        for (status, _) in &held {
+            let is_stalled = i64::from(status.stalled.contains_key(this));
+            stalled.encode_family(&[("shard", status.shard.0.to_string())])?.encode_gauge(&is_stalled)?;
+        }
         let mut wal = encoder.encode_descriptor("alluvium_shard_wal_bytes", "Log segments in use", None, MetricType::Gauge)?;
         for (status, _) in &held {
             let bytes = i64::try_from(status.wal_bytes).unwrap_or(i64::MAX);

@@ -1,5 +1,6 @@
 //! What a node tells of its shards, and what all of them tell together: `system.shards` and `system.files`.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -49,6 +50,9 @@ pub struct ShardStatus {
     pub wal_bytes: u64,
     /// Why it has stopped, if it has. Of a shard in several places: which of its replicas, each with its node; the others go on.
     pub stopped: Option<String>,
+    /// The nodes whose replicas have no room for writes just now, each with why. Older programs do not say.
+    #[serde(default)]
+    pub stalled: BTreeMap<String, String>,
 }
 
 /// What a node tells of its shards.
@@ -84,6 +88,7 @@ impl Cluster {
                 rows_in_memory: 0,
                 wal_bytes: 0,
                 stopped: None,
+                stalled: BTreeMap::new(),
             };
             match self.residents.get(range.shard).as_ref().map(|slot| &slot.served) {
                 None => {}
@@ -97,6 +102,7 @@ impl Cluster {
                     if status.stopped.is_some() || replica.is_cut_off() {
                         status.leader = None;
                     }
+                    status.stalled.extend(replica.stalled().map(|why| (self.shared.me.name.clone(), why)));
                     status.term = replica.term();
                     status.applied = stats.applied;
                     status.durable = replica.log().durable();
@@ -123,7 +129,7 @@ impl Cluster {
     }
 
     /// For `system.shards` of the whole cluster: each shard as its leader sees it, or, where nobody leads it, as whoever has most of it
-    /// does; with the replicas of it that have stopped, which no leader knows of. A node that does not answer in time is left out.
+    /// does; with the replicas of it that have stopped or stalled, which no leader knows of. A node that does not answer in time is left out.
     /// A file that a split has left to two shards is told of each with all its rows.
     pub async fn figures(&self) -> Figures {
         let told = self.gather(self.own_figures(), Bytes::new(), STATUS_TIMEOUT).await;
@@ -171,6 +177,7 @@ impl Cluster {
             let has_most = || figures.iter().filter(|told| applied(told).is_some()).max_by_key(applied);
             let stopped = figures.iter().filter_map(|(name, figures)| Some(format!("{name}: {}", of(figures)?.stopped?)));
             let stopped: Vec<String> = stopped.collect();
+            let stalled = figures.iter().filter_map(|(_, figures)| of(figures)).flat_map(|status| status.stalled).collect();
             if let Some((_, best)) = figures.iter().find(leads).or_else(has_most) {
                 files.extend(best.files.iter().filter(|(shard, _)| *shard == status.shard).cloned());
                 // By this node's map all ranges together are whole; the leader may have another one for a moment.
@@ -178,6 +185,7 @@ impl Cluster {
                 *status = ShardStatus { hash_start, hash_last, ..of(best).expect("it was found by it") };
             }
             status.stopped = (!stopped.is_empty()).then(|| stopped.join("; "));
+            status.stalled = stalled;
         }
         let epoch = figures.iter().map(|(_, figures)| figures.epoch).fold(self.shard_map().epoch, Epoch::max);
         NodeFigures { shards, files, epoch }

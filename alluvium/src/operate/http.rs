@@ -120,6 +120,7 @@ async fn status_of_cluster(cluster: &Cluster) -> Status {
             rows_in_memory: s.rows_in_memory,
             wal_bytes: s.wal_bytes,
             stopped: s.stopped,
+            stalled: s.stalled,
         })
         .collect();
     let mut status = Status { cluster: format!("{:032x}", cluster.cluster_id()), nodes, shards, metadata_voters, undecided };

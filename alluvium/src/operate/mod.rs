@@ -5,6 +5,8 @@
 
 pub mod http;
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 /// A cluster as one of its nodes sees it.
@@ -71,6 +73,17 @@ pub struct ShardStatus {
     pub wal_bytes: u64,
     /// Why it has stopped, if it has; in a cluster: which of its replicas have, each with its node.
     pub stopped: Option<String>,
+    /// The nodes whose replicas have no room for writes just now, each with why.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub stalled: BTreeMap<String, String>,
+}
+
+impl ShardStatus {
+    /// Which replicas have no room for writes and why, in words.
+    pub fn stalls(&self) -> Option<String> {
+        let each: Vec<String> = self.stalled.iter().map(|(node, why)| format!("{node}: {why}")).collect();
+        (!each.is_empty()).then(|| each.join("; "))
+    }
 }
 
 impl NodeStatus {
@@ -107,6 +120,10 @@ impl Status {
         if replicas > 0 && (replicas - silent.len()) * 2 <= replicas {
             let answer = if silent.len() == 1 { "does not answer" } else { "do not answer" };
             return Some(format!("has no majority: of {replicas} replicas {} {answer}", silent.join(" ")));
+        }
+        let with_room = shard.replicas.iter().filter(answers).filter(|name| !shard.stalled.contains_key(*name)).count();
+        if let Some(stalls) = shard.stalls().filter(|_| with_room * 2 <= replicas) {
+            return Some(format!("has no majority with room for writes: {stalls}"));
         }
         match (&shard.leader, &shard.silent_leader) {
             (None, Some(leader)) => Some(format!("has no leader: {leader} does not answer")),
@@ -222,6 +239,7 @@ mod tests {
             rows_in_memory: 0,
             wal_bytes: 0,
             stopped: None,
+            stalled: BTreeMap::new(),
         };
         let nodes = ["a", "b", "c", "d"].map(|n| node(n, "storage", "active")).to_vec();
         Status { cluster: String::new(), nodes, shards: vec![shard], metadata_voters: Some(vec!["a".to_owned()]), undecided: None }
@@ -252,6 +270,15 @@ mod tests {
         assert_eq!(status.trouble(&status.shards[0]).as_deref(), Some("has no leader; stopped: b: damaged"));
         status.shards[0].leader = a();
         assert_eq!(status.trouble(&status.shards[0]), None, "the others go on");
+    }
+
+    #[test]
+    fn a_replica_without_room_is_no_part_of_a_majority() {
+        let mut status = status(&["a", "b", "c"]);
+        status.shards[0].stalled.insert("c".to_owned(), "full".to_owned());
+        assert_eq!(status.trouble(&status.shards[0]), None, "the others go on");
+        status.nodes[1].answers = false;
+        assert_eq!(status.trouble(&status.shards[0]).as_deref(), Some("has no majority with room for writes: c: full"));
     }
 
     #[test]

@@ -4,10 +4,17 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::{LOG_SLACK_BYTES, Replica};
+use crate::group::LogId;
 use crate::{Error, Result};
 
 /// How long a write waits for a flush before it is refused.
 const MEMORY_WAIT: Duration = Duration::from_secs(2);
+
+/// Why a leader's entries were not taken. It holds until the log ends elsewhere.
+pub(super) struct Refusal {
+    log_end: Option<LogId>,
+    why: String,
+}
 
 impl Replica {
     /// Whether its memtable is full.
@@ -66,6 +73,18 @@ impl Replica {
     /// Whether this member can take so many bytes of a leader's entries: an error now, and the leader tries again in a
     /// moment, instead of the group's end here. One that cannot get files either has no end to what it holds in memory.
     pub(crate) fn may_follow(&self, bytes: usize) -> Result<()> {
+        self.make_room_to_follow(bytes)
+            .inspect_err(|error| *self.refusal.lock() = Some(Refusal { log_end: self.parts.log.last(), why: error.to_string() }))
+    }
+
+    /// Why its shard cannot count on it for writes, if so: its disk is full, or it takes no entries. That ends by itself with the cause.
+    pub(crate) fn stalled(&self) -> Option<String> {
+        let log_end = self.parts.log.last();
+        let refused = || self.refusal.lock().as_ref().filter(|refusal| refusal.log_end == log_end).map(|refusal| refusal.why.clone());
+        self.parts.room.check().err().map(|full| full.to_string()).or_else(refused)
+    }
+
+    fn make_room_to_follow(&self, bytes: usize) -> Result<()> {
         self.parts.log.reserve(bytes + LOG_SLACK_BYTES)?;
         let limit = self.parts.progress.memory.limit_without_files();
         if self.lacks_files.load(Ordering::Relaxed) && self.holds_more_than(limit) {

@@ -21,6 +21,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, RwLock};
 
 pub(crate) use self::membership::CUT_OFF_AFTER;
+use self::memory::Refusal;
 use self::queue::Queue;
 use crate::files::Arriving;
 use crate::forward::Has;
@@ -71,6 +72,8 @@ pub(crate) struct Replica {
     lacks_files: AtomicBool,
     /// Whether its last flush found no room: other shards' may.
     flushes_fail: AtomicBool,
+    /// The last time that it could not take a leader's entries.
+    refusal: Mutex<Option<Refusal>>,
     arriving: Arc<Arriving>,
 }
 
@@ -86,6 +89,7 @@ impl Replica {
             settled: Notify::new(),
             lacks_files: AtomicBool::new(false),
             flushes_fail: AtomicBool::new(false),
+            refusal: Mutex::default(),
             arriving: Arc::default(),
         })
     }

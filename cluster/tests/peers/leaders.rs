@@ -237,6 +237,10 @@ async fn a_follower_whose_disk_is_full_waits_and_goes_on_when_there_is_room() {
         assert!(round < 10_000, "its disk is never full");
     }
     assert_eq!(world.rows(&table).await.len(), rows.len());
+    let stalled = async || node.figures().await.0.swap_remove(0).stalled;
+    let told = wait("others to tell of it", || async { Some(stalled().await).filter(|told| !told.is_empty()) }).await;
+    assert_eq!(told.keys().collect::<Vec<_>>(), [&world.node(full).this_node().name]);
+    assert!(told.values().all(|why| why.contains("is full")), "{told:?}");
 
     // Its leader does not keep the log for it.
     let points: Vec<(i64, f64)> = (0..20_000).map(|time| (time, (time as f64).sin())).collect();
@@ -249,6 +253,7 @@ async fn a_follower_whose_disk_is_full_waits_and_goes_on_when_there_is_room() {
     wait("the leader to let go of its log", || async { (log() < 7 << 20).then_some(()) }).await;
     world.hosts[full].disk.set_capacity(u64::MAX);
     has_all(world.node(full), &table, &rows).await;
+    wait("nobody to be stalled", || async { stalled().await.is_empty().then_some(()) }).await;
     write(&node, &table, round, 0..40, &mut rows).await;
     has_all(world.node(full), &table, &rows).await;
 }

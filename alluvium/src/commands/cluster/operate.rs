@@ -1,5 +1,6 @@
 //! `alluvium cluster status|move|split|drain|hand-over|recover`: what an operator asks of a running cluster, at any of its nodes.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::path::PathBuf;
 use std::str::FromStr;
@@ -216,11 +217,20 @@ fn verdict(status: &Status) -> Option<String> {
     let (troubled, others): (Vec<_>, Vec<_>) = status.shards.iter().partition(|s| status.trouble(s).is_some());
     let weak = others.iter().filter(|s| s.stopped.is_some()).count();
     let of = status.shards.len();
-    let troubled = (!troubled.is_empty()).then(|| format!("{} of {of} shards cannot be written or read", troubled.len()));
+    let is_only_full = |s: &&ShardStatus| status.trouble(&ShardStatus { stalled: BTreeMap::new(), ..(*s).clone() }).is_none();
+    let nor_read = if troubled.iter().all(is_only_full) { "" } else { " or read" };
+    let troubled = (!troubled.is_empty()).then(|| format!("{} of {of} shards cannot be written{nor_read}", troubled.len()));
     let weak = (weak > 0).then(|| {
         format!(
             "{weak} of {of} shards go on without a replica that has stopped, and may lose their majority with the next node that ends. Stop the \
              node that is named, remove shards/SHARD from its data directory and start it: the replica is made anew from the others"
+        )
+    });
+    let stalled: BTreeSet<&str> = status.shards.iter().flat_map(|s| s.stalled.keys()).map(String::as_str).collect();
+    let stalled = (!stalled.is_empty()).then(|| {
+        format!(
+            "no room for writes on {}: make room there before another node is stopped, or move shards away with 'alluvium cluster move'",
+            Vec::from_iter(stalled).join(" ")
         )
     });
     let undecided = status.undecided.as_ref().map(|why| {
@@ -229,7 +239,7 @@ fn verdict(status: &Status) -> Option<String> {
              gone for ever: alluvium cluster recover --accept-loss metadata"
         )
     });
-    let all: Vec<String> = troubled.into_iter().chain(weak).chain(undecided).collect();
+    let all: Vec<String> = troubled.into_iter().chain(weak).chain(stalled).chain(undecided).collect();
     (!all.is_empty()).then(|| all.join("\n"))
 }
 
@@ -269,6 +279,7 @@ fn shards_of(status: &Status) -> Vec<Value> {
         let state = match (status.trouble(s), &s.stopped, &s.leader) {
             (Some(trouble), ..) => trouble,
             (None, Some(why), _) => format!("a replica has stopped: {why}"),
+            (None, None, _) if let Some(stalls) = s.stalls() => format!("a replica has no room: {stalls}"),
             (None, None, Some(leader)) if placed != replicas || !placed.contains(leader) => format!("moves to {}", s.placed.join(" ")),
             (None, None, _) => "fine".to_owned(),
         };
