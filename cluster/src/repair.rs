@@ -2,7 +2,7 @@
 //!
 //! Whoever reads a file and meets damage has storage take note of it. Here such a file is fetched anew, beside flushes and
 //! compactions, where a replica leads as where it follows. A file that nobody has whole stays as it is: its rows are an error for
-//! those who need them, and everything else goes on.
+//! those who need them, and everything else goes on. A node that cannot store a whole one lets others lead, who have it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,6 +13,7 @@ use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
+use crate::Error;
 use crate::blocking::blocking;
 use crate::files;
 use crate::peer::Peers;
@@ -20,6 +21,8 @@ use crate::replica::Replica;
 
 /// How long to wait before the others are asked again for a file that none of them gave.
 const ASK_AGAIN: Duration = Duration::from_secs(60);
+/// The same where the disk here refuses: well before it is trusted again, so that the node does not lead in between.
+const STORE_AGAIN: Duration = Duration::from_secs(20);
 /// Where one file has rotted others may have, and readers meet the next only once the one before is whole. So after a repair it is looked for
 /// so often, for so long.
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
@@ -87,7 +90,7 @@ async fn repair(replica: Arc<Replica>, peers: Option<Arc<Peers>>) {
         }
         replica.store().expect_repairs(all && peers.is_some());
         if !all {
-            tokio::time::sleep(ASK_AGAIN).await;
+            tokio::time::sleep(if replica.room().refuses() { STORE_AGAIN } else { ASK_AGAIN }).await;
             return;
         }
         if !damaged.is_empty() {
@@ -109,6 +112,14 @@ async fn replace(replica: &Replica, peers: &Arc<Peers>, file: &FileMeta) -> bool
                 tracing::info!(group, path, %node, "a damaged file was replaced by a whole one");
                 replica.metrics().repaired_files.inc();
                 return true;
+            }
+            // What goes wrong on the other node does not come as an error of storage.
+            Err(Error::Storage(
+                error @ (storage::Error::DiskFull { .. } | storage::Error::Io { .. } | storage::Error::SyncFailed { .. }),
+            )) => {
+                tracing::warn!(group, path, %error, "a whole file in the place of a damaged one cannot be stored; others are to lead");
+                replica.room().distrust();
+                return false;
             }
             Err(error) => tracing::warn!(group, path, %node, %error, "a damaged file could not be replaced from there"),
         }

@@ -66,11 +66,16 @@ impl Room {
     /// Takes note that the disk has refused a file as too much. Free bytes do not tell of inodes or a quota.
     pub(crate) fn note_refusal(&self) {
         if self.disk.free_bytes(&self.dir).is_ok_and(|free| free >= 2 * self.reserve_bytes) {
-            *self.refused.lock() = Some(Instant::now());
+            self.distrust();
         }
     }
 
-    /// Whether the disk has lately been full for another reason than its bytes.
+    /// Takes note that the disk has not taken a file that readers need, whatever is free.
+    pub(crate) fn distrust(&self) {
+        *self.refused.lock() = Some(Instant::now());
+    }
+
+    /// Whether the disk has lately refused something that its free bytes do not tell of.
     pub(crate) fn refuses(&self) -> bool {
         self.refused.lock().is_some_and(|at| at.elapsed() < DISTRUST_FOR)
     }

@@ -58,6 +58,18 @@ async fn a_file_that_is_cut_short_while_it_is_open_is_replaced() {
     assert_eq!(wait("the file to be whole", || async { read(node, &table).ok() }).await, rows);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_that_cannot_store_a_whole_file_for_its_damaged_one_gives_way() {
+    let (world, table, file, rows) = one_file_on_three().await;
+    let leader = world.leader(SHARD).await;
+    let disk = &world.hosts[leader].disk;
+    disk.flip_bit(&path_of(&file), file.bytes / 3, 5);
+    disk.refuse_new_files("/data/shards/0/data".as_ref(), std::io::ErrorKind::PermissionDenied);
+    read(world.node(leader), &table).expect_err("damage is not served");
+    wait("another to lead", || async { (world.leader(SHARD).await != leader).then_some(()) }).await;
+    assert_eq!(world.rows(&table).await, rows);
+}
+
 /// A disk that has damaged one file may have damaged others, and whoever reads them meets one at a time.
 #[tokio::test(flavor = "multi_thread")]
 async fn many_damaged_files_are_replaced_one_soon_after_the_other() {

@@ -367,6 +367,24 @@ async fn a_leader_whose_disk_is_full_gives_its_shard_to_another() {
     assert_eq!(world.rows(&table).await, rows);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_that_is_out_of_inodes_gives_its_shard_to_another() {
+    let mut world = World::new(&["storage", "storage", "storage"], 1);
+    world.start(&[0, 1, 2], Some(3)).await;
+    let (table, mut rows, shard) = (world.table().await, Rows::new(), ShardId(0));
+    write(world.node(0), &table, 0, 0..10, &mut rows).await;
+    let full = world.leader(shard).await;
+    world.hosts[full].disk.refuse_new_files("/data/shards/0/data".as_ref(), std::io::ErrorKind::StorageFull);
+    wait("another leader", || async {
+        // Its flushes fail; that of the next leader does not.
+        let _ = world.node(full).flush(None).await;
+        (world.leader(shard).await != full).then_some(())
+    })
+    .await;
+    write(world.node(0), &table, 1, 0..10, &mut rows).await;
+    assert_eq!(world.rows(&table).await, rows);
+}
+
 /// One follower gets files so slowly that nobody waits for it: it applies their edits without them and asks again.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_file_that_is_asked_for_again_while_it_arrives_is_received_once() {

@@ -47,6 +47,8 @@ struct State {
     fault: Option<Fault>,
     /// Bytes that all files together may have.
     capacity: u64,
+    /// A folder in which no file can be made, and the error.
+    closed: Option<(PathBuf, ErrorKind)>,
 }
 
 type FileId = u64;
@@ -87,6 +89,7 @@ impl FaultyDisk {
                 ios: 0,
                 fault: None,
                 capacity: u64::MAX,
+                closed: None,
             })),
         }
     }
@@ -110,7 +113,13 @@ impl FaultyDisk {
 
     /// Lets I/Os succeed again.
     pub fn heal(&self) {
-        self.state.lock().fault = None;
+        let mut state = self.state.lock();
+        (state.fault, state.closed) = (None, None);
+    }
+
+    /// Lets no file be made below a folder, whatever is free: as without inodes, or without the right to.
+    pub fn refuse_new_files(&self, below: &Path, kind: ErrorKind) {
+        self.state.lock().closed = Some((below.to_owned(), kind));
     }
 
     /// Bounds the bytes of all files together; what does not fit fails with `StorageFull`.
@@ -147,6 +156,7 @@ impl FaultyDisk {
                 ios: 0,
                 fault: None,
                 capacity: state.capacity,
+                closed: None,
             })),
         }
     }
@@ -167,6 +177,7 @@ impl FaultyDisk {
                 ios: 0,
                 fault: None,
                 capacity: state.capacity,
+                closed: None,
             })),
         }
     }
@@ -276,6 +287,9 @@ impl State {
 
     fn create(&mut self, path: &Path) -> io::Result<FileId> {
         self.io()?;
+        if let Some((_, kind)) = self.closed.as_ref().filter(|(below, _)| path.starts_with(below)) {
+            return Err((*kind).into());
+        }
         if self.names.contains_key(path) {
             return Err(io::Error::new(ErrorKind::AlreadyExists, path.display().to_string()));
         }
