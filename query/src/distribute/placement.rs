@@ -121,7 +121,10 @@ impl Placement {
 /// all the same, which then says how old it is.
 pub(crate) fn any_replica(cluster: &Cluster, shard: ShardId, max_lag: Duration, avoid: &BTreeSet<NodeId>) -> Option<NodeId> {
     let me = cluster.node_id();
-    let age = cluster.read_stale(shard).ok().and_then(|(_, age)| age).filter(|_| !avoid.contains(&me));
+    // One that has missed a split has other rows than the query is planned for, however young they are.
+    let planned = cluster.shard_map().range_of_shard(shard).map(|range| range.version);
+    let own = cluster.read_stale(shard).ok().filter(|(view, _)| Some(view.range_version()) >= planned);
+    let age = own.and_then(|(_, age)| age).filter(|_| !avoid.contains(&me));
     if age.is_some_and(|age| age <= max_lag) {
         return Some(me);
     }
