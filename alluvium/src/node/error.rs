@@ -1,6 +1,7 @@
 //! Why a node does not start.
 
 use std::io;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use crate::{tls, tokens};
@@ -41,6 +42,17 @@ pub enum Error {
     ExposedPeers {
         /// The address.
         listen: String,
+    },
+    /// Peers on other machines, and an address for them that only this one reaches.
+    #[error(
+        "{seed} of --join is on another machine, which cannot reach this node at {rpc}\n  \
+         --rpc-listen HOST:PORT chooses an address that it can; or --rpc-advertise HOST:PORT names one that leads here"
+    )]
+    OutOfReach {
+        /// A node to join.
+        seed: String,
+        /// Where this one listens for it.
+        rpc: SocketAddr,
     },
     /// The cluster's secret cannot be used.
     #[error("could not read the cluster secret from {}: {why}", path.display())]
@@ -97,6 +109,7 @@ impl Error {
             Error::BadListen { .. }
                 | Error::Exposed { .. }
                 | Error::ExposedPeers { .. }
+                | Error::OutOfReach { .. }
                 | Error::Secret { .. }
                 | Error::Token(_)
                 | Error::Tls(_)

@@ -1,7 +1,7 @@
 //! The ports of a node: taking them, and how others reach what listens there.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, UdpSocket};
 use std::num::NonZeroU32;
 use std::path::Path;
 use std::sync::Arc;
@@ -70,10 +70,29 @@ pub(super) async fn open_for_peers(settings: &Settings, strangers: u32) -> Resul
         _ => None,
     };
     exposure::check_peers(settings, address, secret.is_some() || tls.is_some())?;
+    if address.ip().is_loopback()
+        && settings.rpc_advertise.0.is_none()
+        && let Some(seed) = first_elsewhere(&settings.join.0).await
+    {
+        return Err(Error::OutOfReach { seed: seed.to_owned(), rpc: address });
+    }
     let no_port = |why| Error::Listen { flag: "rpc-listen", listen: listen.clone(), why };
     let listener = once_left(is_taken, || std::net::TcpListener::bind(address)).await.map_err(no_port)?;
     let door = PeerDoor::new(PeerSecurity { secret, tls: tls.as_ref().and_then(|tls| tls.client()) });
     Ok((PeerPort::open(listener, door.clone(), tls, strangers).map_err(no_port)?, door))
+}
+
+/// The first of these that is known to be on another machine: none of its addresses can be taken here.
+async fn first_elsewhere(seeds: &[String]) -> Option<&str> {
+    let is_foreign = |at: &SocketAddr| UdpSocket::bind((at.ip(), 0)).is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable);
+    for seed in seeds {
+        let addresses: Vec<SocketAddr> = tokio::net::lookup_host(seed).await.into_iter().flatten().collect();
+        // A machine without IPv6 has `localhost` all the same.
+        if !addresses.is_empty() && addresses.iter().all(|at| !at.ip().is_loopback() && is_foreign(at)) {
+            return Some(seed);
+        }
+    }
+    None
 }
 
 /// The secret that all nodes of the cluster share.

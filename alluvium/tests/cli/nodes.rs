@@ -170,6 +170,21 @@ fn a_cluster_that_cannot_be_is_refused_before_anything_starts() {
 }
 
 #[test]
+fn a_node_that_its_peers_could_not_reach_says_so() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let path = dir.path().to_str().expect("a plain name");
+    // An address for documentation (RFC 5737): no machine has it.
+    let start = ["serve", "--listen", "127.0.0.1:0", "--rpc-listen", "127.0.0.1:0", "--data-dir", path, "--join", "203.0.113.7:2559"];
+    let mut serve = alluvium(&start).stderr(Stdio::piped()).spawn().expect("the program starts");
+    let mut said = BufReader::new(serve.stderr.take().expect("piped")).lines().map(|line| line.expect("it speaks UTF-8"));
+    let first = said.find(|line| line.contains("203.0.113.7")).unwrap_or_default();
+    if !first.contains("203.0.113.7:2559 of --join is on another machine") {
+        serve.kill().expect("it runs");
+    }
+    assert_eq!(serve.wait().expect("it ends").code(), Some(2), "{first}");
+}
+
+#[test]
 fn a_node_that_could_only_search_for_ever_says_so() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let data_dir = dir.path().join("data");
