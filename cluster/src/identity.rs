@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! payload of DIR/identity         = JSON {"cluster": u128 or null, "node": u64, "name": text, "incarnation": u64, "begun": bool, "founders": [node …]?, "promised_to": u64?, "has_metadata": bool?, "rpc": text?}
-//! payload of DIR/shards/N/replica = the replica's number, u128 little-endian
+//! payload of DIR/shards/N/replica = the replica's number, u128 little-endian; its shard, u32 little-endian, which older programs left out
 //! payload of DIR/replicas         = JSON {"N": u128 …}, the replicas that were opened here and have not left
 //! ```
 //!
@@ -130,19 +130,21 @@ fn is_lived_in(disk: &dyn Disk, dir: &Path) -> Result<bool> {
     Ok(!names(dir.join("meta").join("wal"))?.is_empty() || names(dir.join("shards"))?.iter().any(|folder| shard_of(folder).is_some()))
 }
 
-/// Reads the replica's number, or gives the folder the new one.
-pub(crate) fn take_replica(disk: &dyn Disk, dir: &Path, new: ReplicaId) -> Result<ReplicaId> {
+/// Reads the replica's number, or gives the folder the new one. The folder of another shard is refused: it has other devices' rows.
+pub(crate) fn take_replica(disk: &dyn Disk, dir: &Path, shard: ShardId, new: ReplicaId) -> Result<ReplicaId> {
     let path = dir.join("replica");
-    if let Some(payload) = load_to_go_on(disk, &path, StateFile::Replica)? {
-        let number = payload.as_slice().try_into().map_err(|_| storage::Error::Corrupt {
-            path: path.clone(),
-            at: 0,
-            what: "it is no replica's number".to_owned(),
-        })?;
-        return Ok(ReplicaId(u128::from_le_bytes(number)));
+    let Some(payload) = load_to_go_on(disk, &path, StateFile::Replica)? else {
+        save(disk, &path, StateFile::Replica, &[new.0.to_le_bytes().as_slice(), &shard.0.to_le_bytes()].concat())?;
+        return Ok(new);
+    };
+    let wrong = |what: String| storage::Error::Corrupt { path: path.clone(), at: 0, what };
+    let (number, rest) = payload.split_first_chunk().ok_or_else(|| wrong("it is no replica's number".to_owned()))?;
+    match rest.first_chunk().map(|of| ShardId(u32::from_le_bytes(*of))) {
+        Some(of) if of != shard => {
+            Err(wrong(format!("this is the folder of shard {of}: put it back, and that of shard {shard} here")).into())
+        }
+        _ => Ok(ReplicaId(u128::from_le_bytes(*number))),
     }
-    save(disk, &path, StateFile::Replica, &new.0.to_le_bytes())?;
-    Ok(new)
 }
 
 /// The replicas that were opened in a data directory and have not left it.

@@ -136,7 +136,7 @@ impl Shared {
             departed::remove(&*options.disk, &dir).map_err(|e| storage::Error::io("remove", dir.clone(), e))?;
         }
         make_dir(&*options.disk, &dir, &options.data_dir)?;
-        let replica = take_replica(&*options.disk, &dir, new)?;
+        let replica = take_replica(&*options.disk, &dir, shard, new)?;
         if self.known.is(shard, replica) && is_empty(&*options.disk, &dir.join("wal"))? {
             let what = format!(
                 "the log of this shard is gone, and with it rows that were acknowledged: put it back; where other nodes have \

@@ -301,7 +301,7 @@ impl Cluster {
                 disk.sync_dir(folder).map_err(|e| storage::Error::io("sync", folder, e))?;
             }
             // Last: a folder with a replica's number is not founded again.
-            take_replica(&**disk, &dir, replica).map(|_| ())
+            take_replica(&**disk, &dir, child, replica).map(|_| ())
         });
         founded.await?;
         let opened = self.shared.clone().open_shard(child, Placement::default(), self.metadata.clone()).await?;

@@ -186,3 +186,28 @@ async fn a_folder_that_is_gone_is_told_and_never_taken_for_a_new_one() {
     let Err(error) = Cluster::start(options(&disk)).await else { panic!("a node without its metadata does not begin with an empty one") };
     assert!(error.to_string().contains("the metadata (databases, schemas, where shards are) is gone"), "{error}");
 }
+
+#[tokio::test]
+async fn the_folder_of_another_shard_is_not_taken_for_ones_own() {
+    let disk = FaultyDisk::new(9);
+    let start = async || Cluster::start(ClusterOptions { shards: 2, ..options(&disk) }).await.unwrap();
+    let swap = || {
+        for (from, to) in [("0", "aside"), ("1", "0"), ("aside", "1")] {
+            let [from, to] = [from, to].map(|name| PathBuf::from("/data/shards").join(name));
+            for (path, _) in disk.files() {
+                if let Ok(within) = path.strip_prefix(&from) {
+                    disk.rename(&path, &to.join(within)).unwrap();
+                }
+            }
+        }
+    };
+    start().await.shutdown().await;
+    swap();
+    let node = start().await;
+    let Err(error) = node.read(SHARD).await else { panic!("it would answer with the rows of other devices") };
+    assert!(error.to_string().contains("this is the folder of shard 1"), "{error}");
+    node.shutdown().await;
+    drop(node);
+    swap();
+    start().await.read(SHARD).await.expect("it is back in its place");
+}
