@@ -141,6 +141,20 @@ impl Introduction {
         })
     }
 
+    /// Whether this node was started under another name than the one that its cluster took last.
+    pub(crate) fn is_renamed(&self) -> bool {
+        self.identity.lock().name != self.me.name
+    }
+
+    /// Takes note, durably, that its cluster has taken its name.
+    pub(crate) fn note_name(&self) -> Result<()> {
+        self.change(|identity| {
+            tracing::info!(was = identity.name, is = self.me.name, "the node has a new name");
+            identity.name.clone_from(&self.me.name);
+            Ok(())
+        })
+    }
+
     /// Takes note, durably, that the cluster which it founds has come into being: from its next start on it waits for the others like
     /// any member.
     pub(crate) fn note_founded(&self) -> Result<()> {
@@ -150,22 +164,26 @@ impl Introduction {
         })
     }
 
-    /// Refuses to be a node that runs already, where it was reached before or where those of `join` know it: this data directory is then a copy of
+    /// Refuses to be a node that runs already, where it was reached before or where these `others` know it: this data directory is then a copy of
     /// its own. The others would take the two for one, and count on what only one of them has. So nobody is told of this address yet.
-    pub(crate) async fn refuse_to_be_two(&self, join: &[String]) -> Result<()> {
+    ///
+    /// That is asked at every start: a node was moved by a copy and its old machine boots, or a copy began while the node was stopped.
+    pub(crate) async fn refuse_to_be_two(&self, others: &[String]) -> Result<()> {
         let before = self.identity.lock().rpc.clone();
-        if self.cluster().is_some() && before.as_ref() != Some(&self.me.rpc) {
+        let asked: BTreeSet<String> = before.into_iter().chain(others.iter().cloned()).collect();
+        if self.cluster().is_some() {
             let nowhere = NodeInfo { rpc: String::new(), ..self.me.clone() };
             let hello = serde_json::to_vec(&Hello { node: nowhere, cluster: self.cluster() }).expect("writing to memory");
             // This process may be reached there, too.
             let is_twin = |node: &NodeInfo| node.id == self.me.id && node.rpc != self.me.rpc && !node.rpc.is_empty();
-            let mut answers = self.ask_each(before.iter().chain(join), &hello).await;
+            let mut answers = self.ask_each(asked.iter(), &hello).await;
             let known = answers.iter().flat_map(|answer| &answer.nodes).filter(|node| is_twin(node));
-            let elsewhere: BTreeSet<String> = known.map(|node| node.rpc.clone()).filter(|rpc| Some(rpc) != before.as_ref()).collect();
+            let elsewhere: BTreeSet<String> = known.map(|node| node.rpc.clone()).filter(|rpc| !asked.contains(rpc)).collect();
             answers.extend(self.ask_each(elsewhere.iter(), &hello).await);
             if let Some(twin) = answers.iter().map(|answer| &answer.node).find(|node| is_twin(node)) {
-                let way_out = "start a new node with an empty --data-dir, or stop that one first and never start both";
-                let why = format!("the node whose data directory this is runs already, at {}, and this is a copy: {way_out}", twin.rpc);
+                let way_out = "start a new node with an empty --data-dir, or stop that one first and never start both; a copy of a whole \
+                               cluster needs a cluster secret of its own";
+                let why = format!("the node whose data directory this is runs already, at {}, and one is a copy: {way_out}", twin.rpc);
                 return Err(Error::OtherCluster { why });
             }
         }

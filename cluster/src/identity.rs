@@ -93,7 +93,8 @@ impl Identity {
                 ),
             });
         }
-        if identity.name != name {
+        // In a cluster a new name counts once the others have taken it.
+        if identity.name != name && (!peers || identity.cluster.is_none()) {
             tracing::info!(was = identity.name, is = name, "the node has a new name");
             identity.name = name.to_owned();
         }

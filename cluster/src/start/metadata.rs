@@ -23,7 +23,7 @@ use crate::log_store::{LogStore, ToldOfFailures};
 use crate::metadata::command::Command;
 use crate::metadata::{self, Metadata, MetadataMachine, Published};
 use crate::network::GroupNetwork;
-use crate::nodes::NodeInfo;
+use crate::nodes::{NodeInfo, NodeState};
 use crate::peer::failure::{is_answer, with_way_out};
 use crate::shard_map::ShardMap;
 use crate::switchboard::{GroupHandle, Switchboard};
@@ -134,6 +134,8 @@ impl Shared {
             switchboard.peers().found_at(node.id, &node.rpc);
             decided.insert(node.id, node.rpc.clone());
         }
+        // Those of `join` were asked before anything was opened.
+        switchboard.introduction.refuse_to_be_two(&self.remembered_storage(metadata, &with.join)).await?;
         // Who is at an address that this node remembers may be anybody by now; those that it was told to join count.
         let ask = move |switchboard: Arc<Switchboard>, metadata: Arc<Metadata>, join: Vec<String>, me: NodeId| async move {
             let remembered = bootstrap::addresses(&join, metadata.state().nodes.values().cloned(), me);
@@ -189,6 +191,19 @@ impl Shared {
         Ok(())
     }
 
+    /// Where other storage nodes were, beside `join`. Until the metadata group has a leader, its members may be all that this node knows of.
+    fn remembered_storage(&self, metadata: &Metadata, join: &[String]) -> Vec<String> {
+        let mut at: HashMap<NodeId, String> = HashMap::new();
+        if let Some(member) = metadata.own() {
+            at.extend(group::membership(&member.raft).nodes().map(|(id, node)| (NodeId(*id), node.rpc.clone())));
+        }
+        for node in metadata.state().nodes.values().filter(|node| node.roles.storage && node.state != NodeState::Gone) {
+            at.insert(node.id, node.rpc.clone());
+        }
+        at.remove(&self.me.id);
+        at.into_values().filter(|rpc| !rpc.is_empty() && !join.contains(rpc)).collect()
+    }
+
     /// Has the cluster come into being, if that is this node's to do; returns when it has.
     async fn found(&self, metadata: &Arc<Metadata>, founders: &[NodeInfo]) -> Result<()> {
         let mut news = metadata.news();
@@ -239,7 +254,7 @@ impl Shared {
     pub(super) async fn register(&self, metadata: &Arc<Metadata>) -> Result<()> {
         let mut tell_at = tokio::time::Instant::now();
         loop {
-            match metadata.register(self.me.clone(), self.peers()).await {
+            match self.try_to_register(metadata).await {
                 Err(Error::NoMetadataLeader { why }) if self.switchboard.is_some() => {
                     if tokio::time::Instant::now() >= tell_at {
                         self.tell_that_nobody_decides(&why).await;
@@ -250,6 +265,32 @@ impl Shared {
                 told => return told,
             }
         }
+    }
+
+    async fn try_to_register(&self, metadata: &Arc<Metadata>) -> Result<()> {
+        let Some(switchboard) = self.switchboard.clone().filter(|switchboard| switchboard.introduction.is_renamed()) else {
+            return metadata.register(self.me.clone(), self.peers()).await;
+        };
+        // Only an empty directory takes the place of the node that had its name: this one may have been given the name by mistake.
+        metadata.refresh().await?;
+        let state = metadata.state().clone();
+        let is_needed =
+            |node: &NodeInfo| node.state == NodeState::Active || state.placements.values().any(|at| at.replicas.contains(&node.id));
+        let has_name = |node: &&NodeInfo| {
+            node.name == self.me.name && node.id != self.me.id && node.roles.storage && !node.given_up && is_needed(node)
+        };
+        if let (Some(own), Some(other)) = (state.nodes.get(&self.me.id), state.nodes.values().find(has_name)) {
+            let why = format!(
+                "{} is the data directory of node {}, and {} is another node, which would be given up: start it with --node-id {1}, or with a \
+                 name that no node has",
+                self.options.data_dir.display(),
+                own.name,
+                other.name
+            );
+            return Err(Error::OtherCluster { why });
+        }
+        metadata.register(self.me.clone(), self.peers()).await?;
+        blocking(move || switchboard.introduction.note_name()).await
     }
 
     pub(super) fn refuse_another_cluster(&self, metadata: &Metadata) -> Result<()> {

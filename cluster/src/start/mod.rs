@@ -194,7 +194,7 @@ fn this_node(options: &ClusterOptions, identity: &Identity) -> NodeInfo {
     NodeInfo {
         given_up: false,
         id: identity.node,
-        name: identity.name.clone(),
+        name: options.node.clone(),
         roles,
         http,
         rpc,

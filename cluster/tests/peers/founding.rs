@@ -142,6 +142,36 @@ async fn a_copy_of_a_running_nodes_directory_does_not_start_beside_it() {
     let moved = world.hosts[2].disk.kill();
     world.hosts[3].disk = moved;
     world.start(&[3], None).await;
+    // Its old machine boots, be it with nobody to join.
+    for has_join in [true, false] {
+        let mut options = world.options(2, None);
+        options.peers.as_mut().unwrap().join.retain(|_| has_join);
+        let Err(error) = Cluster::start(options).await else { panic!("the others would take it for the one that has moved") };
+        assert!(error.to_string().contains(&format!("runs already, at {}", world.hosts[3].address)), "{error}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_is_started_under_the_name_of_a_stopped_one_does_not_take_its_place() {
+    let mut world = World::new(&["storage"; 3], 1);
+    world.start(&[0, 1, 2], Some(3)).await;
+    let stopped = world.node(1).node_id();
+    world.kill(1);
+    world.kill(2);
+    world.hosts[2].name = "n2".to_owned();
+    // Twice: whoever watches over it starts it again.
+    for _ in 0..2 {
+        let options = world.options(2, None);
+        let closing = world.listen(2, options.peers.as_ref().unwrap().door.clone());
+        let Err(error) = Cluster::start(options).await else { panic!("n2 would be given up") };
+        assert!(error.to_string().contains("start it with --node-id n3"), "{error}");
+        closing.send_replace(true);
+        world.hosts[2].disk = world.hosts[2].disk.kill();
+    }
+    world.hosts[2].name = "new".to_owned();
+    world.start(&[1, 2], None).await;
+    assert!(!world.node(1).node(stopped).unwrap().given_up);
+    assert_eq!(world.node(2).node(world.node(2).node_id()).unwrap().name, "new");
 }
 
 /// A cluster is grown by copies of the first machine, which has never had an address.
