@@ -125,6 +125,7 @@ pub(crate) fn optimizer_rules() -> Vec<Arc<dyn OptimizerRule + Send + Sync>> {
     rules.push(Arc::new(zeros::BothZeros));
     rules.push(Arc::new(zeros::OneDistinctZero));
     rules.push(Arc::new(computed_keys::ComputedKeys));
+    rules.push(Arc::new(ordered_once::OrderedOnce));
     rules
 }
 

@@ -9,7 +9,7 @@ use datafusion::common::{DFSchema, Result};
 use datafusion::logical_expr::expr::Cast;
 use datafusion::logical_expr::utils::merge_schema;
 use datafusion::logical_expr::{Distinct, Expr, ExprSchemable, LogicalPlan, SortExpr};
-use datafusion::optimizer::AnalyzerRule;
+use datafusion::optimizer::{AnalyzerRule, ApplyOrder, OptimizerConfig, OptimizerRule};
 
 use crate::expressions::changed;
 
@@ -23,27 +23,44 @@ impl AnalyzerRule for OrderedOnce {
     }
 
     fn analyze(&self, plan: LogicalPlan, _config: &ConfigOptions) -> Result<LogicalPlan> {
-        let plan = plan.transform_up_with_subqueries(|step| match step {
-            LogicalPlan::Distinct(Distinct::On(mut distinct)) => {
-                let schema = distinct.input.schema().clone();
-                let is_changed = distinct.sort_expr.as_mut().is_some_and(|order| without_repeats(order, &schema));
-                Ok(Transformed::new_transformed(LogicalPlan::Distinct(Distinct::On(distinct)), is_changed))
-            }
-            step => {
-                let schema = merge_schema(&step.inputs());
-                changed(step, |e| {
-                    e.transform_up(|part| match part {
-                        Expr::AggregateFunction(mut call) => {
-                            let is_changed = without_repeats(&mut call.params.order_by, &schema);
-                            Ok(Transformed::new_transformed(Expr::AggregateFunction(call), is_changed))
-                        }
-                        other => Ok(Transformed::no(other)),
-                    })
-                })
-            }
-        })?;
-        Ok(plan.data)
+        Ok(plan.transform_up_with_subqueries(ordered_once)?.data)
     }
+}
+
+/// Once more: two values may have become one, as `coalesce(x, 0)` and an `x` that is never NULL do.
+impl OptimizerRule for OrderedOnce {
+    fn name(&self) -> &str {
+        "ordered_once"
+    }
+
+    fn apply_order(&self) -> Option<ApplyOrder> {
+        Some(ApplyOrder::BottomUp)
+    }
+
+    fn rewrite(&self, plan: LogicalPlan, _config: &dyn OptimizerConfig) -> Result<Transformed<LogicalPlan>> {
+        match plan {
+            LogicalPlan::Aggregate(_) => ordered_once(plan),
+            plan => Ok(Transformed::no(plan)),
+        }
+    }
+}
+
+fn ordered_once(step: LogicalPlan) -> Result<Transformed<LogicalPlan>> {
+    if let LogicalPlan::Distinct(Distinct::On(mut distinct)) = step {
+        let schema = distinct.input.schema().clone();
+        let is_changed = distinct.sort_expr.as_mut().is_some_and(|order| without_repeats(order, &schema));
+        return Ok(Transformed::new_transformed(LogicalPlan::Distinct(Distinct::On(distinct)), is_changed));
+    }
+    let schema = merge_schema(&step.inputs());
+    changed(step, |e| {
+        e.transform_up(|part| match part {
+            Expr::AggregateFunction(mut call) => {
+                let is_changed = without_repeats(&mut call.params.order_by, &schema);
+                Ok(Transformed::new_transformed(Expr::AggregateFunction(call), is_changed))
+            }
+            other => Ok(Transformed::no(other)),
+        })
+    })
 }
 
 /// Whether anything was left out.
@@ -51,7 +68,7 @@ pub(super) fn without_repeats(order: &mut Vec<SortExpr>, schema: &DFSchema) -> b
     let before = order.len();
     let mut seen: Vec<Expr> = Vec::with_capacity(before);
     order.retain(|by| {
-        let by = without_casts(by.expr.clone(), schema);
+        let by = without_casts(by.expr.clone().unalias(), schema);
         let is_new = !seen.contains(&by);
         seen.push(by);
         is_new
