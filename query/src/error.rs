@@ -283,8 +283,22 @@ impl Error {
 const LATER: [&str; 7] = ["time_bucket_gapfill", "locf", "interpolate", "first", "last", "rate", "delta"];
 
 /// What DataFusion takes for a mistake of its own, and is one of the statement.
-const MISTAKES: [&str; 4] =
-    ["Failed to coerce types", "unnest on struct can only be applied", "could not cast array of type List", "Failed to convert DateTime"];
+const MISTAKES: [&str; 5] = [
+    "Failed to coerce types",
+    "unnest on struct can only be applied",
+    "could not cast array of type List",
+    "Failed to convert DateTime",
+    "array_slice got invalid stride",
+];
+
+/// Whether a subquery is left that DataFusion could make no join of. It says so with the insides of its plan.
+fn is_no_join(message: &str) -> bool {
+    let left = message.strip_prefix("Physical plan does not support logical expression ");
+    message.starts_with("Physical plan does not support undecorrelated Subquery")
+        || left.is_some_and(|left| {
+            ["OuterReferenceColumn", "ScalarSubquery", "Exists", "InSubquery"].iter().any(|kind| left.starts_with(kind))
+        })
+}
 
 /// Parts of a statement within each other: sqlparser's limit. An operator within parentheses counts besides them.
 const MAX_NESTED: usize = 50;
@@ -350,6 +364,10 @@ impl From<DataFusionError> for Error {
                 limit: MAX_NESTED,
                 setting: "",
             },
+            DataFusionError::NotImplemented(message) if is_no_join(message) => Error::sql(
+                "this subquery cannot be answered where it stands: IN and EXISTS belong into WHERE, and so does all that a subquery says of the \
+                 rows around it, before a LIMIT by = alone and of no subquery within. Join its tables instead; DISTINCT ON then leaves the first row of each",
+            ),
             // DataFusion shows the parser's words as programs write them, with quotes within quotes.
             DataFusionError::SQL(source, _) => Error::Sql { message: first_line(&source.to_string()), place },
             DataFusionError::Execution(message) => Error::Sql { message: first_line(message), place },

@@ -10,7 +10,7 @@ use std::any::Any;
 use std::sync::Arc;
 
 use datafusion::arrow::array::{Array, ArrayRef, AsArray, make_array};
-use datafusion::arrow::compute::{cast, kernels::length::length};
+use datafusion::arrow::compute::{cast, concat, kernels::length::length};
 use datafusion::arrow::datatypes::{DataType, FieldRef, Int64Type};
 use datafusion::common::tree_node::Transformed;
 use datafusion::common::{DataFusionError, Result, ScalarValue};
@@ -34,6 +34,8 @@ const MAX_WORST_BYTES: u64 = 512 << 20;
 const MAX_CONSTANT_BYTES: u64 = 128 << 10;
 /// Pairs of letters that one call may compare: a second's work.
 const MAX_PAIRS: u64 = 512 << 20;
+/// The same where most texts take far fewer than the worst case, which is then some seconds' work.
+const MAX_WORST_PAIRS: u64 = 16 << 30;
 /// Bytes of the longest character that a text may be filled up with.
 const CHARACTER_BYTES: u64 = 4;
 /// Bytes of a value that is no text, in a list or as text.
@@ -83,12 +85,14 @@ enum Growth {
     Each,
     /// A number; but it takes time for each pair of letters of the two arguments.
     Pairs,
+    /// No more than it gets; but at worst it takes time for each such pair, or for each pair of values of two lists.
+    Search,
     /// What a pattern finds; but reading patterns takes room, and finding every match may take long. So it is where matches are replaced.
     Found,
 }
 
 /// Functions that give more than they get, or take long.
-const BOUNDED: [(&str, Growth); 35] = [
+const BOUNDED: [(&str, Growth); 41] = [
     ("repeat", Growth::Times),
     ("lpad", Growth::Characters),
     ("rpad", Growth::Characters),
@@ -123,6 +127,12 @@ const BOUNDED: [(&str, Growth); 35] = [
     ("named_struct", Growth::Sum(1)),
     ("map", Growth::Sum(1)),
     ("levenshtein", Growth::Pairs),
+    ("strpos", Growth::Search),
+    ("btrim", Growth::Search),
+    ("ltrim", Growth::Search),
+    ("rtrim", Growth::Search),
+    ("array_has_any", Growth::Search),
+    ("array_has_all", Growth::Search),
     ("regexp_count", Growth::Found),
     ("regexp_instr", Growth::Found),
     ("regexp_like", Growth::Found),
@@ -149,12 +159,20 @@ struct Bounded {
 }
 
 impl Bounded {
+    /// Calls it for each half of the rows: the query can be stopped in between.
+    fn in_halves(&self, args: &ScalarFunctionArgs) -> Result<ColumnarValue> {
+        let of = |rows| self.invoke_with_args(matching::of_rows(args, rows));
+        let (half, all) = (args.number_rows / 2, args.number_rows);
+        Ok(ColumnarValue::Array(concat(&[&of(0..half)?.into_array(half)?, &of(half..all)?.into_array(all - half)?])?))
+    }
+
     /// Bytes that a call gives at most, and may give.
     fn bytes(&self, args: &ScalarFunctionArgs) -> Result<(u64, u64)> {
         let constant = args.args.iter().all(|arg| matches!(arg, ColumnarValue::Scalar(_)));
         let rows = if constant { 1 } else { args.number_rows };
         let limit = match (constant, self.growth) {
             (_, Growth::Pairs) => MAX_PAIRS,
+            (_, Growth::Search) => MAX_WORST_PAIRS,
             (true, _) => MAX_CONSTANT_BYTES,
             (false, Growth::Times | Growth::Characters | Growth::Replaced) => MAX_BYTES,
             (false, _) => MAX_WORST_BYTES,
@@ -169,8 +187,8 @@ impl Bounded {
                 let (texts, counts) = (lengths(text, rows)?, numbers(count, rows)?);
                 texts.iter().zip(&counts).map(|(text, count)| text.saturating_mul(*count)).fold(0, u64::saturating_add)
             }
-            (Growth::Pairs, [a, b, ..]) => {
-                lengths(a, rows)?.iter().zip(lengths(b, rows)?).map(|(a, b)| a.saturating_mul(b)).fold(0, u64::saturating_add)
+            (Growth::Pairs | Growth::Search, [a, b, ..]) => {
+                sum(parts(a, rows)?.iter().zip(parts(b, rows)?).map(|(a, b)| a.saturating_mul(b)))
             }
             (Growth::Characters, [_, count, ..]) => {
                 numbers(count, rows)?.iter().map(|count| count.saturating_mul(CHARACTER_BYTES)).fold(0, u64::saturating_add)
@@ -267,6 +285,15 @@ fn lengths_of(array: &ArrayRef) -> Result<Vec<u64>> {
     Ok(each)
 }
 
+/// Each row's letters, or the values of its list.
+fn parts(values: &ColumnarValue, rows: usize) -> Result<Vec<u64>> {
+    match values {
+        ColumnarValue::Scalar(value) => Ok(vec![sum(parts(&ColumnarValue::Array(value.to_array()?), 1)?); rows]),
+        ColumnarValue::Array(lists) if lists.data_type().is_list() => numbers(&ColumnarValue::Array(length(lists)?), rows),
+        ColumnarValue::Array(texts) => lengths_of(texts),
+    }
+}
+
 /// Each row's number; less than nothing is nothing.
 fn numbers(values: &ColumnarValue, rows: usize) -> Result<Vec<u64>> {
     let numbers = cast(&values.to_array(rows)?, &DataType::Int64)?;
@@ -342,8 +369,11 @@ impl ScalarUDFImpl for Bounded {
         // Many calls add up, on one batch or while constants are computed.
         stop::check_current()?;
         let (bytes, limit) = self.bytes(&args)?;
-        if bytes > limit && self.growth == Growth::Pairs {
-            let message = format!("one call of {} would compare {bytes} pairs of letters, the limit is {limit}", self.name());
+        if bytes > limit && self.growth == Growth::Search && args.number_rows > 1 {
+            return self.in_halves(&args);
+        }
+        if bytes > limit && matches!(self.growth, Growth::Pairs | Growth::Search) {
+            let message = format!("one call of {} might compare {bytes} pairs of letters or values, the limit is {limit}", self.name());
             return Err(DataFusionError::Execution(message));
         }
         if bytes > limit {

@@ -102,15 +102,19 @@ fn in_order(function: &ScalarUDF, args: ScalarFunctionArgs, others: &[usize]) ->
             let message = format!("one call of {name} takes longer than {seconds} s: it has many patterns, or reads texts again and again");
             return Err(DataFusionError::Execution(message));
         }
-        let of_part = |arg: &ColumnarValue| match arg {
-            ColumnarValue::Array(values) => ColumnarValue::Array(values.slice(part.start, part.len())),
-            constant => constant.clone(),
-        };
-        let some = ScalarFunctionArgs { args: args.args.iter().map(of_part).collect(), number_rows: part.len(), ..args.clone() };
-        given.push(function.invoke_with_args(some)?.into_array(part.len())?);
+        given.push(function.invoke_with_args(of_rows(&args, part.clone()))?.into_array(part.len())?);
     }
     let given: Vec<&dyn Array> = given.iter().map(|some| some.as_ref()).collect();
     Ok(ColumnarValue::Array(concat(&given)?))
+}
+
+/// The arguments of some rows of a call.
+pub(crate) fn of_rows(args: &ScalarFunctionArgs, rows: Range<usize>) -> ScalarFunctionArgs {
+    let some = |arg: &ColumnarValue| match arg {
+        ColumnarValue::Array(values) => ColumnarValue::Array(values.slice(rows.start, rows.len())),
+        constant => constant.clone(),
+    };
+    ScalarFunctionArgs { args: args.args.iter().map(some).collect(), number_rows: rows.len(), ..args.clone() }
 }
 
 /// The rows of texts with so many bytes, in parts.

@@ -13,7 +13,7 @@
 //! | `lossy_casts` | casts that cut something off, which it leaves out of a comparison |
 //! | `window_limits` | rows that a `LIMIT` would keep from a window |
 //! | `skipped`, `zeros`, `patterns`, `sides` | rows that `OFFSET`, `IN`, `~` and `5 = x` would miss |
-//! | `whole_numbers`, `whole_sums`, `span_sums` | `+`, `-`, `*` and `sum` of integers, `sum` and `avg` of spans, which never wrap |
+//! | `whole_numbers`, `whole_sums`, `span_sums`, `distinct_sums` | `+`, `-`, `*` and `sum` of integers, `sum` and `avg` of spans, which never wrap |
 //! | `decimals`, `one_nan`, `extremes`, `moving_sums`, `moving_moments` | floats: beside decimals, NaN, the greatest of a group, sums and variances over a frame that moves |
 //! | `struct_extremes` | the least and the greatest of structs with a field that is NULL |
 //! | `ordered_once`, `other_rows`, `null_keys` | an order that says a thing twice; `lead` and `lag` with `IGNORE NULLS`; `RANGE` where the order is NULL |
@@ -39,6 +39,7 @@ pub(crate) mod windows;
 
 mod computed_keys;
 mod decimals;
+mod distinct_sums;
 mod distinct_texts;
 mod extremes;
 mod false_orders;

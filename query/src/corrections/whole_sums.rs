@@ -22,6 +22,7 @@ use datafusion::logical_expr::{
     Signature, StatisticsArgs,
 };
 
+use super::distinct_sums::DistinctSum;
 use super::moving_sums::Moving;
 use super::span_sums::SpanSum;
 
@@ -91,6 +92,9 @@ impl AggregateUDFImpl for Sum {
         if SpanSum::suits(args.return_field.data_type(), args.is_distinct) {
             return Ok(Box::new(SpanSum::new(args.return_field.data_type(), self.name() == "avg")));
         }
+        if self.name() == "sum" && matches!(args.return_field.data_type(), DataType::Duration(_)) {
+            return Ok(Box::new(DistinctSum::new(args.return_field.data_type())));
+        }
         made(&args, |args| self.inner.accumulator(args)).map(|made| made.map_or_else(|inner| inner, |sum| Box::new(sum) as _))
     }
 
@@ -98,9 +102,11 @@ impl AggregateUDFImpl for Sum {
         if SpanSum::suits(args.return_field.data_type(), args.is_distinct) {
             return Ok(Box::new(SpanSum::new(args.return_field.data_type(), self.name() == "avg")));
         }
-        // Of decimals there is none.
         if args.is_distinct {
-            return self.inner.create_sliding_accumulator(args);
+            return match args.return_field.data_type() {
+                kind @ (DataType::Int64 | DataType::Duration(_)) if self.name() == "sum" => Ok(Box::new(DistinctSum::new(kind))),
+                _ => self.inner.create_sliding_accumulator(args),
+            };
         }
         if *args.return_field.data_type() == DataType::Float64 {
             return Ok(Box::new(Moving::new(self.name() == "avg")));

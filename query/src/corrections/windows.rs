@@ -7,8 +7,8 @@ use std::collections::HashMap;
 use std::ops::ControlFlow;
 
 use datafusion::sql::sqlparser::ast::{
-    Expr, NamedWindowDefinition, NamedWindowExpr, Query, Select, SetExpr, Statement, VisitMut, VisitorMut, WindowSpec, WindowType,
-    visit_expressions,
+    Expr, NamedWindowDefinition, NamedWindowExpr, Query, Select, SetExpr, Statement, VisitMut, VisitorMut, WindowFrameBound,
+    WindowFrameUnits, WindowSpec, WindowType, visit_expressions,
 };
 
 use crate::Result;
@@ -64,7 +64,7 @@ impl VisitorMut for Windows {
             && let Some(named) = self.named.last()
             && let Some(window) = call.over.take()
         {
-            match written_out(window, named, &mut self.written_bytes) {
+            match written_out(window, named, &mut self.written_bytes).and_then(within_reach) {
                 Ok(window) => call.over = Some(WindowType::WindowSpec(window)),
                 Err(e) => return ControlFlow::Break(e),
             }
@@ -133,4 +133,19 @@ fn written_out(window: WindowType, named: &Named, written_bytes: &mut usize) -> 
         return Ok(window);
     };
     Err(Error::sql_at(format!("a window that begins with {name} {why}"), name.span.start))
+}
+
+/// Refuses a frame of so many rows or groups that DataFusion, counting them, would go on from the other end.
+fn within_reach(window: WindowSpec) -> Result<WindowSpec> {
+    let frame = window.window_frame.iter().filter(|frame| frame.units != WindowFrameUnits::Range);
+    for bound in frame.flat_map(|frame| std::iter::once(&frame.start_bound).chain(&frame.end_bound)) {
+        if let WindowFrameBound::Preceding(Some(far)) | WindowFrameBound::Following(Some(far)) = bound
+            // DataFusion takes INTERVAL '5' for 5.
+            && let far = far.to_string().replace(|letter: char| !letter.is_ascii_digit(), "")
+            && far.parse::<u64>().is_ok_and(|far| i64::try_from(far).is_err())
+        {
+            return Err(Error::sql(format!("a frame cannot reach {far} rows or groups far: UNBOUNDED has all of them")));
+        }
+    }
+    Ok(window)
 }
