@@ -9,6 +9,7 @@
 //! | `opaque`, `finer_merges`, `false_orders`, `ranks` | rows that it would take to be in an order that they are not in |
 //! | `false_keys` | columns that it would take for a key of rows that `unnest` or a join has repeated |
 //! | `row_of_nothing` | the row that an aggregate has of no rows, in a subquery of each row |
+//! | `first_rows` | `LIMIT` in such a subquery, which it refuses |
 //! | `short_texts` | the length of a text that something is cast to, which it reads over |
 //! | `lossy_casts` | casts that cut something off, which it leaves out of a comparison |
 //! | `window_limits` | rows that a `LIMIT` would keep from a window |
@@ -25,6 +26,7 @@
 //! What an option of DataFusion's can correct is in `session`.
 
 pub(crate) mod false_keys;
+pub(crate) mod first_rows;
 pub(crate) mod forget;
 pub(crate) mod ignored;
 pub(crate) mod kept_texts;

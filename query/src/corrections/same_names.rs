@@ -81,6 +81,11 @@ pub(super) fn lateral(rule: &Rule, mut plan: LogicalPlan, config: &dyn Optimizer
     if let Some(subquery) = lateral_of(&mut join.right) {
         row_of_nothing::check(&subquery.subquery, if join.join_type == JoinType::Left { Use::Values } else { Use::Rows })?;
         give_own_names(subquery, |_| true, config)?;
+        // What USING compares is kept apart from other conditions, where the rule does not look (datafusion-optimizer 55.2).
+        if !subquery.outer_ref_columns.is_empty() {
+            let compared = join.on.drain(..).map(|(left, right)| left.eq(right));
+            join.filter = conjunction(compared.chain(join.filter.take()));
+        }
     }
     // What went up for the join goes no further.
     rule.rewrite(plan, config)?.map_data(|joined| match joined.schema().fields().len() > shown.fields().len() {
@@ -89,7 +94,8 @@ pub(super) fn lateral(rule: &Rule, mut plan: LogicalPlan, config: &dyn Optimizer
     })
 }
 
-fn lateral_of(right: &mut Arc<LogicalPlan>) -> Option<&mut Subquery> {
+/// The subquery, where the right side of a join is a `LATERAL`.
+pub(super) fn lateral_of(right: &mut Arc<LogicalPlan>) -> Option<&mut Subquery> {
     match Arc::make_mut(right) {
         LogicalPlan::Subquery(subquery) => Some(subquery),
         LogicalPlan::SubqueryAlias(named) => match Arc::make_mut(&mut named.input) {
@@ -186,7 +192,7 @@ fn with_own_names(filter: Filter, config: &dyn OptimizerConfig) -> Result<Logica
 }
 
 /// The sides of `own = other`, whichever comes first, where only the other is of the rows around.
-fn equated(term: &Expr) -> Option<(&Expr, &Expr)> {
+pub(super) fn equated(term: &Expr) -> Option<(&Expr, &Expr)> {
     let Expr::BinaryExpr(BinaryExpr { left, op: Operator::Eq, right }) = term else { return None };
     let are_apart = |own: &Expr, other: &Expr| !own.contains_outer() && !other.any_column_refs();
     let (left, right) = (left.as_ref(), right.as_ref());

@@ -20,7 +20,7 @@ use futures::future::try_join_all;
 
 use super::{Question, parameters};
 use crate::corrections::natural::PlainNames;
-use crate::corrections::{ignored, named_casts, not_in, short_texts, using, windows};
+use crate::corrections::{first_rows, ignored, named_casts, not_in, short_texts, using, windows};
 use crate::dialect::Statements;
 use crate::distribute::placement::shards_of;
 use crate::distribute::{Course, gathered};
@@ -40,6 +40,7 @@ impl Question {
         let plan = self.logical(session, sql).await?;
         limits::check_plan(&plan)?;
         allowed::check(&plan)?;
+        let plan = first_rows::for_each_key(plan, session)?;
         scope.declares_order.store(profits_from_order(&plan)?, Ordering::Relaxed);
         *scope.orders_used.lock() = orders_used(&plan)?;
         let plan = not_in::with_nulls(plan)?;

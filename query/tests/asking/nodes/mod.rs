@@ -22,7 +22,7 @@ use crate::node::{Node, stale};
 const HOUR: i64 = 3_600_000_000_000;
 
 /// Every shape of plan that is cut in another way.
-const QUESTIONS: [&str; 56] = [
+const QUESTIONS: [&str; 58] = [
     "SELECT count(*), sum(steps), min(time), max(celsius) FROM phone",
     "SELECT device_id, count(*) AS n, avg(celsius) AS c FROM phone GROUP BY device_id ORDER BY device_id",
     "SELECT os, time_bucket('6h', time) AS t, count(*) AS n, sum(steps) AS s FROM phone GROUP BY os, t ORDER BY os, t",
@@ -79,6 +79,8 @@ const QUESTIONS: [&str; 56] = [
     "SELECT max(a.celsius) AS c, count(*) AS n FROM (SELECT * FROM phone WHERE device_id = 'p1' ORDER BY time DESC LIMIT 3) a, watch",
     "SELECT * FROM (SELECT time, device_id, steps FROM phone ORDER BY time DESC, device_id) q LIMIT 7",
     "WITH q AS (SELECT device_id, steps FROM phone ORDER BY time, device_id) SELECT device_id FROM q WHERE steps > 3 LIMIT 4",
+    "SELECT device_id, (SELECT celsius FROM phone p WHERE p.device_id = w.device_id ORDER BY time DESC LIMIT 1) AS c FROM latest(watch) w ORDER BY 1",
+    "SELECT w.device_id, n.time FROM latest(watch) w, LATERAL (SELECT time FROM phone p WHERE p.device_id = w.device_id ORDER BY time DESC LIMIT 3) n ORDER BY 1, 2",
 ];
 
 const OF_ONE_DEVICE: [&str; 4] = [
@@ -151,6 +153,20 @@ async fn every_node_answers_as_a_single_one_does() {
     }
     let chain = format!("SELECT os, sum(steps{}) AS s FROM phone GROUP BY os ORDER BY os", " + steps".repeat(300));
     answer_as_one_does(&alone, &fleet, [0, 3], &chain).await;
+    fleet.end().await;
+    alone.cluster.shutdown().await;
+}
+
+/// With more than a few, groups are shuffled between the nodes and not gathered by one.
+#[tokio::test(flavor = "multi_thread")]
+async fn many_nodes_answer_as_a_single_one_does() {
+    let alone = Node::start().await;
+    fill(&alone).await;
+    let fleet = Fleet::start(&["storage", "storage", "storage", "storage", "query"], 4, 1).await;
+    fill(fleet.node(4)).await;
+    for sql in QUESTIONS.iter().chain(&["SELECT * FROM system.devices ORDER BY 1, 2"]) {
+        answer_as_one_does(&alone, &fleet, [4], sql).await;
+    }
     fleet.end().await;
     alone.cluster.shutdown().await;
 }
