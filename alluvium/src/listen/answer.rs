@@ -114,13 +114,14 @@ impl Doors {
                     response
                 };
                 // Whoever read the body takes one that has lost its pass for a broken one.
-                match (matches!(response.status(), StatusCode::BAD_REQUEST | StatusCode::SERVICE_UNAVAILABLE)
-                    && !routes::is_probe(uri.path()))
-                .then(|| self.gate.admit_again(&pass))
+                let may_be_so = matches!(response.status(), StatusCode::BAD_REQUEST | StatusCode::SERVICE_UNAVAILABLE);
+                if may_be_so
+                    && !routes::is_probe(uri.path())
+                    && let Err(refusal) = self.gate.admit_again(&pass)
                 {
-                    Some(Err(refusal)) => turned_away(&uri, &refusal, id),
-                    _ => response,
+                    return turned_away(&uri, &refusal, id);
                 }
+                response
             }
         }
     }
