@@ -99,7 +99,7 @@ class DevCluster:
 
     def sql(self, sql, node="query-1", db="default"):
         """The rows of a query, asked until it is answered."""
-        return json.loads(self.until(lambda a: a[0] == 200, node, f"/sql?db={db}&format=json", sql)[1])
+        return json.loads(self.until(lambda a: a[0] == 200, node, f"/sql?db={db}&format=json", sql, PATIENCE_S)[1])
 
     def count(self, node="query-1", db="default"):
         return self.sql("SELECT count(*) AS n FROM m", node, db)[0]["n"]
