@@ -469,8 +469,14 @@ fn place_in(message: &str) -> Option<Place> {
     Some(Place { line: line.parse().ok()?, column: rest[..digits].parse().ok()? })
 }
 
+/// The first line; of a long one its beginning and its end. It may quote a value of any size, and is kept for `system.queries`.
 fn first_line(message: &str) -> String {
-    message.lines().next().unwrap_or_default().to_owned()
+    const END_BYTES: usize = 1_024;
+    let line = message.lines().next().unwrap_or_default();
+    if line.len() <= 3 * END_BYTES {
+        return line.to_owned();
+    }
+    format!("{} … {}", &line[..line.floor_char_boundary(END_BYTES)], &line[line.ceil_char_boundary(line.len() - END_BYTES)..])
 }
 
 #[cfg(test)]
@@ -478,6 +484,13 @@ mod tests {
     use datafusion::sql::sqlparser::parser::ParserError;
 
     use super::*;
+
+    #[test]
+    fn an_error_quotes_only_the_ends_of_a_long_value() {
+        let failed = ArrowError::CastError(format!("Cannot cast string '{}' to a number", "€".repeat(1 << 20)));
+        let told = Error::from(DataFusionError::from(failed)).to_string();
+        assert!(told.len() < 4_096 && told.contains("Cannot cast string '€") && told.ends_with("€' to a number"), "{}", told.len());
+    }
 
     #[test]
     fn the_parsers_place_is_found() {

@@ -22,8 +22,8 @@ use crate::stop::Stop;
 const REMEMBERED: usize = 100;
 /// How many more are let in of what helps when there are too many: to see them, and to end one.
 const REMEDIES: usize = 8;
-/// Bytes of a query's text that are remembered.
-const SHOWN_SQL_BYTES: usize = 4_096;
+/// Bytes of a query's text, and of its error, that are remembered.
+const SHOWN_BYTES: usize = 4_096;
 
 /// All queries of this node that are under way, and the last that ended.
 pub(crate) struct Running {
@@ -173,12 +173,8 @@ impl Running {
     }
 }
 
-fn cut(sql: &str) -> String {
-    let mut end = sql.len().min(SHOWN_SQL_BYTES);
-    while !sql.is_char_boundary(end) {
-        end -= 1;
-    }
-    sql[..end].to_owned()
+fn cut(text: &str) -> String {
+    text[..text.floor_char_boundary(SHOWN_BYTES)].to_owned()
 }
 
 /// A query's place among the running ones; given back when dropped.
@@ -197,7 +193,7 @@ impl Ticket {
     pub(crate) fn ended(mut self, outcome: Result<(), &Error>) {
         self.outcome = Some(match outcome {
             Ok(()) => ("done", None),
-            Err(e) => (if matches!(e, Error::Killed { .. }) { "killed" } else { "failed" }, Some(e.to_string())),
+            Err(e) => (if matches!(e, Error::Killed { .. }) { "killed" } else { "failed" }, Some(cut(&e.to_string()))),
         });
     }
 
