@@ -43,6 +43,8 @@ use self::repeatable::{compared_once, has_small_constants, runs_again, timeless}
 
 /// Plans kept; beyond that all are forgotten, which costs each one planning.
 const KEPT: usize = 1_024;
+/// The same for the columns of all their steps, each of which takes some hundred bytes.
+const KEPT_COLUMNS: usize = 128 << 10;
 
 /// The plans.
 #[derive(Default)]
@@ -78,8 +80,9 @@ impl PlanCache {
             return;
         }
         let Ok(plan) = reset_plan_states(plan.clone()) else { return };
+        let columns = columns_of(&plan);
         let mut plans = self.plans.lock();
-        if plans.len() >= KEPT {
+        if plans.len() >= KEPT || plans.values().map(|kept| kept.columns).sum::<usize>() >= KEPT_COLUMNS {
             plans.clear();
         }
         let proven = match plans.get(&form).filter(|kept| kept.holds(scope)) {
@@ -88,13 +91,15 @@ impl PlanCache {
             Some(kept) => kept.proven_by(scope, &values, logical, &plan),
             None => vec![false; values.len()],
         };
-        plans.insert(form, Kept { plan, values, proven, catalog: scope.catalog.version, shard_map: scope.map.epoch });
+        plans.insert(form, Kept { plan, columns, values, proven, catalog: scope.catalog.version, shard_map: scope.map.epoch });
     }
 }
 
 struct Kept {
     /// As it was before it ran.
     plan: Arc<dyn ExecutionPlan>,
+    /// Of all its steps.
+    columns: usize,
     values: Values,
     /// Of each value, whether the plan of another was found to be this one with that put in.
     proven: Vec<bool>,
@@ -119,6 +124,10 @@ impl Kept {
             false => vec![false; values.len()],
         }
     }
+}
+
+fn columns_of(plan: &Arc<dyn ExecutionPlan>) -> usize {
+    plan.schema().fields().len() + plan.children().into_iter().map(columns_of).sum::<usize>()
 }
 
 fn shown(plan: &Arc<dyn ExecutionPlan>) -> String {
