@@ -107,6 +107,8 @@ impl FirstRows<'_> {
                 return self.of(&shown.input)?.map(|input| self.shown_with_keys(shown, input)).transpose();
             }
             LogicalPlan::Sort(sort) => (sort.input.as_ref(), sort.expr.as_slice()),
+            // An order further down would not hold for each key.
+            _ if step.exists(|below| Ok(matches!(below, LogicalPlan::Sort(_))))? => return Ok(None),
             unordered => (unordered, [].as_slice()),
         };
         match self.with_keys(input)? {
