@@ -363,12 +363,11 @@ impl Cluster {
             runtime.shutdown_background();
         }
     }
-}
 
-impl Drop for Cluster {
     /// Without [`shutdown`](Cluster::shutdown) this is a crash as far as anyone can see: what waits has no answer. The
-    /// threads are still ended, so that the data directory can be opened again in this process.
-    fn drop(&mut self) {
+    /// threads are still ended, so that the data directory can be opened again in this process. To drop the node does the
+    /// same, but only once none of its own tasks is at work with it.
+    pub fn abandon(&self) {
         let Some(runtime) = self.runtime.lock().take() else { return };
         let upkeep = self.all_upkeep();
         // On a thread of its own: this may be a task of another runtime, where waiting like this is not allowed.
@@ -379,5 +378,11 @@ impl Drop for Cluster {
         if ended.join().is_err() {
             tracing::error!("the groups did not end cleanly");
         }
+    }
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        self.abandon();
     }
 }

@@ -278,13 +278,13 @@ impl World {
     /// The node is gone from one moment to the next, as far as the others can see.
     fn kill(&mut self, i: usize) {
         let Running { node, closing, process, .. } = self.hosts[i].running.take().expect("it runs");
-        // Its tasks may keep it a while longer. What it acknowledged then would be on no disk of its next start.
+        // Its threads go on a moment longer. What it acknowledged then would be on no disk of its next start.
         let disk = self.hosts[i].disk.clone();
         disk.fail_from(1, std::io::ErrorKind::Other);
         self.hosts[i].disk = disk.kill();
         closing.send(true).unwrap();
         drop(process);
-        drop(node);
+        node.abandon();
     }
 
     /// The host that leads a shard, once all that have a replica agree on one.
