@@ -10,7 +10,7 @@ use alluvium::listen::{self, Doors, Gate, Hosts, Limits};
 use alluvium::tls::{self, Tls};
 use axum::Router;
 use axum::body::{Body, Bytes};
-use axum::routing::get;
+use axum::routing::{get, post};
 use cluster::{Clock, Cluster, ClusterOptions};
 use futures::{StreamExt, stream};
 use http::{Request, Version};
@@ -141,7 +141,17 @@ const HELD_BYTES: usize = 56_000;
 /// `/sql` answers when told to; `/api/v3/query_sql` sends for ever; `/cluster/v1/status` is large, `/cluster/v1/move` less so;
 /// `/cluster/v1/drain` breaks off: who has these paths is not here.
 fn test_routes(go: Arc<Notify>, say: mpsc::Sender<&'static str>) -> Router {
-    let (begun, waiting) = (say.clone(), say.clone());
+    let (begun, waiting, reading) = (say.clone(), say.clone(), say.clone());
+    let reads = move |body: Body| {
+        let mut farewell = Farewell(reading.clone(), "the body broke off");
+        async move {
+            let _ = farewell.0.try_send("the body is read");
+            if body.collect().await.is_ok() {
+                farewell.1 = "the body is whole";
+            }
+            drop(farewell);
+        }
+    };
     let slow = move || {
         let (go, begun, farewell) = (go.clone(), begun.clone(), Farewell(begun.clone(), "slow has ended"));
         async move {
@@ -177,6 +187,7 @@ fn test_routes(go: Arc<Notify>, say: mpsc::Sender<&'static str>) -> Router {
         .route("/cluster/v1/move", get(async || vec![b'x'; HELD_BYTES]))
         .route("/cluster/v1/drain", get(broken))
         .route("/cluster/v1/split", get(waits))
+        .route("/cluster/v1/recover", post(reads))
 }
 
 async fn in_time<T>(what: impl Future<Output = T>) -> T {
@@ -656,4 +667,30 @@ async fn a_client_that_asks_before_it_sends_is_spared_the_body() {
     assert!(head_of(&mut stream).await.starts_with("HTTP/1.1 100 "));
     stream.write_all(body.as_bytes()).await.expect("the body is read");
     assert!(head_of(&mut stream).await.starts_with("HTTP/1.1 204 "));
+}
+
+#[tokio::test]
+async fn a_body_of_http2_is_whole_by_its_end_and_not_by_a_reset_without_an_error() {
+    const DATA: u8 = 0;
+    const HEADERS: u8 = 1;
+    const RST_STREAM: u8 = 3;
+    const SETTINGS: u8 = 4;
+    const END_STREAM: u8 = 1;
+    const END_HEADERS: u8 = 4;
+    // By hand: hyper's client resets with other reasons.
+    let frame = |kind: u8, flags: u8, stream: u8, load: &[u8]| [&[0, 0, load.len() as u8, kind, flags, 0, 0, 0, stream], load].concat();
+    let mut server = Server::start(Limits::default()).await;
+    for (last, outcome) in [
+        (frame(RST_STREAM, 0, 1, &[0; 4]), "the body broke off"),
+        (frame(DATA, END_STREAM, 1, b"345"), "the body is whole"),
+        (frame(HEADERS, END_STREAM | END_HEADERS, 1, b"\x00\x01a\x01b"), "the body is whole"),
+    ] {
+        let mut stream = server.connect().await;
+        let head = frame(HEADERS, END_HEADERS, 1, b"\x83\x86\x04\x13/cluster/v1/recover\x01\x09localhost");
+        let first = [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(), frame(SETTINGS, 0, 0, &[]), head, frame(DATA, 0, 1, b"cpu v=12")];
+        stream.write_all(&first.concat()).await.expect("the frames are read");
+        assert_eq!(server.event().await, "the body is read");
+        stream.write_all(&last).await.expect("the frame is read");
+        assert_eq!(server.event().await, outcome);
+    }
 }

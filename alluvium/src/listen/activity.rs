@@ -225,6 +225,11 @@ impl UnderWay {
         self.0.http2.load(Relaxed).then(|| Offer { activity: self.0.clone(), is_open: false })
     }
 
+    /// Whether it is a stream of HTTP/2.
+    pub(super) fn is_http2(&self) -> bool {
+        self.0.http2.load(Relaxed)
+    }
+
     /// The answer to this request is on its way.
     pub(super) fn answer_begins(&self) {
         self.0.answering.store(true, Relaxed);

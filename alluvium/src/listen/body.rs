@@ -46,22 +46,12 @@ pub(super) struct Paced {
     end: Option<Instant>,
     /// Asked again about what comes after a wait.
     pass: Option<(Arc<Gate>, Pass)>,
-    _under_way: UnderWay,
+    under_way: UnderWay,
 }
 
 impl Paced {
     pub(super) fn new(body: Incoming, pace: Pace, under_way: UnderWay) -> Paced {
-        Paced {
-            body,
-            pace,
-            received: 0,
-            left: pace.bytes,
-            waiting: false,
-            end_of_window: None,
-            end: None,
-            pass: None,
-            _under_way: under_way,
-        }
+        Paced { body, pace, received: 0, left: pace.bytes, waiting: false, end_of_window: None, end: None, pass: None, under_way }
     }
 
     /// The same, but it fails once the gate would not let its request in any more.
@@ -91,6 +81,11 @@ impl HttpBody for Paced {
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         match Pin::new(&mut self.body).poll_frame(cx) {
+            // hyper takes a reset without an error for the end of the body. That holds of answers (RFC 9113, 8.1); of a request it leaves
+            // half a line or half a statement, which may mean something else.
+            Poll::Ready(None) if self.under_way.is_http2() && !self.body.is_end_stream() => {
+                Poll::Ready(Some(Err(io::Error::new(io::ErrorKind::ConnectionReset, "its stream was reset").into())))
+            }
             Poll::Ready(frame) => {
                 if let (Some(_), Some((gate, pass))) = (self.end, &self.pass)
                     && let Err(refusal) = gate.admit_again(pass)
