@@ -659,7 +659,7 @@ async fn a_client_that_asks_before_it_sends_is_spared_the_body() {
     let mut stream = server.connect().await;
     stream.write_all(request.as_bytes()).await.expect("the head is read");
     let head = head_of(&mut stream).await;
-    assert!(head.starts_with("HTTP/1.1 413 "), "{head}");
+    assert!(head.starts_with("HTTP/1.1 413 ") && head.contains("connection: close"), "{head}");
     let mut stream = server.connect().await;
     let request = WRITE.replace("Host: localhost", "Host: localhost\r\nExpect: 100-continue");
     let (head, body) = request.split_at(request.len() - 9);
@@ -693,4 +693,15 @@ async fn a_body_of_http2_is_whole_by_its_end_and_not_by_a_reset_without_an_error
         stream.write_all(&last).await.expect("the frame is read");
         assert_eq!(server.event().await, outcome);
     }
+}
+
+#[tokio::test]
+async fn a_refusal_of_head_over_http2_has_no_body() {
+    let server = Server::start(Limits::default()).await;
+    let (mut client, _connection) = server.connect_http2(1 << 16).await;
+    let mut request = server.get_http2("/nothing");
+    *request.method_mut() = http::Method::HEAD;
+    let answer = in_time(client.send_request(request)).await.expect("an answer");
+    assert_eq!(answer.status(), 404);
+    assert_eq!(in_time(answer.collect()).await.expect("it ends properly").to_bytes(), "");
 }

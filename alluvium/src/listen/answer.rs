@@ -8,7 +8,7 @@ use std::pin::pin;
 
 use axum::body::Body;
 use cluster::{Access, trace};
-use http::{HeaderValue, Request, Response, StatusCode, Version, header};
+use http::{HeaderValue, Method, Request, Response, StatusCode, Version, header};
 use hyper::body::{Body as _, Incoming};
 use ingest::RequestId;
 use tower::ServiceExt;
@@ -30,7 +30,8 @@ impl Doors {
         under_way: UnderWay,
     ) -> Response<Counted> {
         let uri = request.uri().clone();
-        let is_last = beyond.is_some() && !request_is_http2(&request);
+        let (is_http2, is_head) = (request_is_http2(&request), request.method() == Method::HEAD);
+        let asks_before_it_sends = request.headers().contains_key(header::EXPECT);
         let is_old = request.version() == Version::HTTP_10;
         let is_write = ingest::http::is_write(request.method(), uri.path());
         let route = routes::find(uri.path());
@@ -52,8 +53,14 @@ impl Doors {
         };
         let mut response = carried_out.unwrap_or_else(|(status, why)| said(status, dialect_of(&uri), &why, id));
         name_answer(&mut response, id);
-        if is_last {
+        // The body of such a refusal may never have been asked for. Nobody knows then whether it is still to come, or another request.
+        let is_last = beyond.is_some() || (asks_before_it_sends && !response.status().is_success());
+        if is_last && !is_http2 {
             response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+        }
+        if is_head && is_http2 {
+            // hyper leaves it out over HTTP/1 only.
+            *response.body_mut() = Body::empty();
         }
         if is_old && response.body().size_hint().exact().is_none() {
             counted.under_way().answer_is_endless();
