@@ -705,3 +705,19 @@ async fn a_refusal_of_head_over_http2_has_no_body() {
     assert_eq!(answer.status(), 404);
     assert_eq!(in_time(answer.collect()).await.expect("it ends properly").to_bytes(), "");
 }
+
+#[tokio::test]
+async fn bytes_behind_the_last_request_do_not_take_the_end_of_its_answer() {
+    let server = Server::start(Limits::default()).await;
+    let socket = TcpSocket::new_v4().expect("a socket");
+    socket.set_recv_buffer_size(8 << 10).expect("it takes little at a time");
+    let mut stream = socket.connect(server.address.parse().expect("an address")).await.expect("a connection");
+    // More than is read with the head.
+    let request = "GET /cluster/v1/move HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n".to_owned() + &WRITE.repeat(300);
+    stream.write_all(request.as_bytes()).await.expect("the requests are taken");
+    head_of(&mut stream).await;
+    // Most of the answer is still with the system when the socket is closed.
+    server.stop(PATIENCE);
+    in_time(server.ended).await.expect("the server ends");
+    assert_eq!(rest_of(&mut stream).await.len(), HELD_BYTES);
+}

@@ -1,21 +1,26 @@
 //! A connection's socket, as hyper reads and writes it.
 //!
 //! It notes what moves, for [`Activity`], and whether the client has left. It ends with a reset where an answer breaks off, and gives the
-//! answers that hyper makes by itself the words of ours.
+//! answers that hyper makes by itself the words of ours. Where bytes of its client are unread at the end, it lingers.
 
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use futures::FutureExt;
 use hyper::rt::{Read, ReadBufCursor, Write};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
+use tokio::time::Sleep;
 
 use super::Doors;
 use super::activity::Activity;
+
+/// How long a connection that has said all goes on reading what its client sends.
+const LINGER: Duration = Duration::from_secs(2);
 
 /// A socket that notes what moves, and that puts our words into the answers which hyper gives by itself.
 pub(super) struct Timed<S> {
@@ -28,6 +33,8 @@ pub(super) struct Timed<S> {
     instead: Option<(Vec<u8>, usize, usize)>,
     /// Whether the system ends the connection with a reset where this process is killed.
     resets: bool,
+    /// Until when it lingers.
+    lingers: Option<Pin<Box<Sleep>>>,
 }
 
 impl<S> Timed<S> {
@@ -50,7 +57,7 @@ impl<S> Timed<S> {
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Timed<S> {
     pub(super) fn new(stream: S, tcp: fn(&S) -> &TcpStream, activity: Arc<Activity>, doors: Arc<Doors>) -> Timed<S> {
-        Timed { socket: TokioIo::new(stream), tcp, activity, doors, instead: None, resets: false }
+        Timed { socket: TokioIo::new(stream), tcp, activity, doors, instead: None, resets: false, lingers: None }
     }
 
     /// Notes when the client closes its half of the connection, which wakes the task. hyper does not read while it waits for an answer.
@@ -69,6 +76,25 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Timed<S> {
                     }
                 }
                 Ok(())
+            }
+        }
+    }
+
+    /// Throws away what the client has sent and sends, until it closes too. A socket that is closed with unread bytes ends with a reset,
+    /// which takes with it the answers that have not arrived (RFC 9112, 9.6). One that has none now is not kept.
+    fn poll_linger(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let stream = (self.tcp)(self.socket.inner());
+        let mut unwanted = [0; 16 << 10];
+        loop {
+            if let Some(end) = &mut self.lingers
+                && (end.as_mut().poll(cx).is_ready() || ready!(stream.poll_read_ready(cx)).is_err())
+            {
+                return Poll::Ready(());
+            }
+            match stream.try_read(&mut unwanted) {
+                Ok(1..) => _ = self.lingers.get_or_insert_with(|| Box::pin(tokio::time::sleep(LINGER))),
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock && self.lingers.is_some() => {}
+                _ => return Poll::Ready(()),
             }
         }
     }
@@ -161,11 +187,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Write for Timed<S> {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if !self.activity.is_amid_answer() {
-            self.end_well();
+        if self.lingers.is_none() {
+            if !self.activity.is_amid_answer() {
+                self.end_well();
+            }
+            let flushed = Pin::new(&mut self.socket).poll_shutdown(cx);
+            ready!(self.emptied(flushed))?;
         }
-        let flushed = Pin::new(&mut self.socket).poll_shutdown(cx);
-        self.emptied(flushed)
+        self.poll_linger(cx).map(Ok)
     }
 
     fn is_write_vectored(&self) -> bool {
