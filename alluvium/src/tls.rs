@@ -184,7 +184,7 @@ fn server(files: &Files) -> Result<Arc<ServerConfig>, Error> {
         why => unfit(&why),
     })?;
     config.alpn_protocols = match files.authority {
-        None => vec![b"h2".to_vec(), b"http/1.1".to_vec()],
+        None => vec![b"h2".to_vec(), b"http/1.1".to_vec(), b"http/1.0".to_vec()],
         Some(_) => vec![b"h2".to_vec()],
     };
     Ok(Arc::new(config))
