@@ -15,8 +15,6 @@ use std::time::Duration;
 use arc_swap::ArcSwapOption;
 use bytes::Bytes;
 use http::{HeaderValue, Request, Response, StatusCode, Uri, header};
-use http_body_util::combinators::UnsyncBoxBody;
-use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::http2::{self, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -25,16 +23,8 @@ use parking_lot::{Mutex, RwLock};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 
-use crate::peer::{CLUSTER_HEADER, FORMAT_HEADER, NODE_HEADER, PEER_FORMAT, PeerSecurity, TO_HEADER};
+use crate::peer::{CLUSTER_HEADER, FORMAT_HEADER, NODE_HEADER, PEER_FORMAT, PeerBody, PeerSecurity, TO_HEADER, read_to_end, whole};
 use crate::{Error, Result, trace};
-
-/// A body between nodes.
-pub type PeerBody = UnsyncBoxBody<Bytes, io::Error>;
-
-/// A body of these bytes.
-pub fn whole(bytes: impl Into<Bytes>) -> PeerBody {
-    Full::new(bytes.into()).map_err(|never| match never {}).boxed_unsync()
-}
 
 /// How long opening a connection may take.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(800);
@@ -365,7 +355,7 @@ where
 pub(crate) async fn read_whole(address: &str, response: Response<Incoming>) -> Result<Bytes> {
     let status = response.status();
     let failed = |why: String| Error::PeerFailed { node: address.to_owned(), why };
-    let body = Limited::new(response.into_body(), MAX_ANSWER_BYTES).collect().await.map_err(|e| failed(e.to_string()))?.to_bytes();
+    let body = read_to_end(response.into_body(), MAX_ANSWER_BYTES).await.map_err(|e| failed(e.to_string()))?;
     match status {
         StatusCode::OK => Ok(body),
         _ => Err(crate::peer::refusal::decode(&body)

@@ -24,7 +24,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream;
 use http::{HeaderMap, Request, Response, StatusCode, header};
-use http_body_util::{BodyExt, Limited, StreamBody};
+use http_body_util::{BodyExt, StreamBody};
 use hyper::body::{Frame, Incoming};
 use model::{NodeId, ReplicaId, ShardId};
 use parking_lot::Mutex;
@@ -33,8 +33,9 @@ use subtle::ConstantTimeEq;
 use crate::group::GroupId;
 use crate::members::RESTS;
 use crate::metadata::news::Listener;
-use crate::peer::client::{PeerBody, whole};
-use crate::peer::{CLUSTER_HEADER, FORMAT_HEADER, NODE_HEADER, PEER_FORMAT, PeerSecurity, TO_HEADER, WRONG_SECRET, raft, refusal};
+use crate::peer::{
+    CLUSTER_HEADER, FORMAT_HEADER, NODE_HEADER, PEER_FORMAT, PeerBody, PeerSecurity, TO_HEADER, WRONG_SECRET, raft, refusal, whole,
+};
 use crate::switchboard::Switchboard;
 use crate::upkeep::Chore;
 use crate::{Error, Result, trace};
@@ -285,8 +286,7 @@ pub(super) fn unreadable(asker: Asker, what: impl ToString) -> Error {
 }
 
 pub(super) async fn read(asker: Asker, body: Incoming) -> Result<Bytes> {
-    let read = Limited::new(body, MAX_BODY_BYTES).collect().await;
-    read.map(|body| body.to_bytes()).map_err(|e| unreadable(asker, e))
+    super::read_to_end(body, MAX_BODY_BYTES).await.map_err(|e| unreadable(asker, e))
 }
 
 async fn read_json<T: serde::de::DeserializeOwned>(asker: Asker, body: Incoming) -> Result<T> {

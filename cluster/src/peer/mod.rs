@@ -6,6 +6,7 @@
 //! | [`door`] | who may speak, and what is asked: the paths under `/peer/v1` |
 //! | [`serve`](self::serve) | the port |
 //! | `raft`, `wire` | what raft's members are asked; their messages as bytes |
+//! | `body` | a body, sent and read whole |
 //! | `refusal` | an error on its way to another node |
 //! | `failure` | what it tells that a node could not be asked |
 //!
@@ -13,6 +14,7 @@
 //! cluster's secret. A request of another cluster, for another node or of another format is refused, naming both sides'
 //! (docs/rules.md#13): a node on an empty disk has the address of the one whose disk was lost, and must not answer for it.
 
+mod body;
 pub mod client;
 pub mod door;
 pub(crate) mod failure;
@@ -26,7 +28,8 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 
-pub use self::client::{Lane, PeerBody, Peers, whole};
+pub use self::body::{PeerBody, read_to_end, whole};
+pub use self::client::{Lane, Peers};
 pub use self::door::PeerDoor;
 
 /// The cluster's number, in hexadecimal.

@@ -19,7 +19,7 @@ use openraft::raft::{
 };
 
 use crate::group::{GroupId, GroupKind, Snapshot, Types, Vote};
-use crate::peer::client::PeerBody;
+use crate::peer::PeerBody;
 use crate::peer::door::{Asker, answer, done, read, unreadable};
 use crate::peer::wire;
 use crate::switchboard::{Admitted, Connected, GroupHandle, Switchboard};

@@ -23,8 +23,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::AbortHandle;
 
-use crate::peer::PeerDoor;
-use crate::peer::client::{CONNECTION_WINDOW_BYTES, FRAME_BYTES, PING_AFTER, PING_TIMEOUT, PeerBody, STREAM_WINDOW_BYTES};
+use crate::peer::client::{CONNECTION_WINDOW_BYTES, FRAME_BYTES, PING_AFTER, PING_TIMEOUT, STREAM_WINDOW_BYTES};
+use crate::peer::{PeerBody, PeerDoor};
 
 /// Connections at once.
 const MAX_CONNECTIONS: usize = 10_000;
@@ -198,19 +198,44 @@ mod tests {
         assert_eq!(peers.reach(node, Lane::Log).await.unwrap(), before, "a peer keeps its own");
     }
 
-    /// Frames by hand (RFC 9113), so that all of them are there before the first is read.
+    const DATA: u8 = 0;
+    const HEADERS: u8 = 1;
+    const RST_STREAM: u8 = 3;
+    const SETTINGS: u8 = 4;
+    const GOAWAY: u8 = 7;
+
+    /// A frame by hand (RFC 9113).
+    fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+        [&[0, 0, payload.len() as u8, kind, flags][..], &stream.to_be_bytes(), payload].concat()
+    }
+
+    fn preface() -> Vec<u8> {
+        [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(), frame(SETTINGS, 0, 0, &[])].concat()
+    }
+
+    #[tokio::test]
+    async fn half_a_request_of_a_peer_that_falls_silent_is_not_taken_for_the_whole() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut peer = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        // The head of `POST /` over http, and a part of its body.
+        peer.write_all(&[preface(), frame(HEADERS, 4, 1, &[0x83, 0x86, 0x84]), frame(DATA, 0, 1, b"half")].concat()).await.unwrap();
+        let (_open, closed) = watch::channel(false);
+        let (asked, mut bodies) = tokio::sync::mpsc::channel(1);
+        let answer = move |request: Request<Incoming>| {
+            asked.try_send(request.into_body()).unwrap();
+            std::future::pending::<Response<PeerBody>>()
+        };
+        tokio::spawn(serve(listener, None, PeerDoor::new(PeerSecurity::default()), 2, answer, closed));
+        let read = crate::peer::read_to_end(bodies.recv().await.unwrap(), 100).await;
+        assert!(read.is_err(), "{read:?}");
+    }
+
+    /// All frames are there before the first is read.
     #[tokio::test]
     async fn requests_that_were_given_up_while_this_node_paused_do_not_end_their_connection() {
-        const HEADERS: u8 = 1;
-        const RST_STREAM: u8 = 3;
-        const SETTINGS: u8 = 4;
-        const GOAWAY: u8 = 7;
-        let frame = |kind: u8, flags: u8, stream: u32, payload: &[u8]| {
-            [&[0, 0, payload.len() as u8, kind, flags][..], &stream.to_be_bytes(), payload].concat()
-        };
         // All of `GET /` over http, and its end by CANCEL.
         let (get, cancel) = (|stream| frame(HEADERS, 5, stream, &[0x82, 0x86, 0x84]), |stream| frame(RST_STREAM, 0, stream, &[0, 0, 0, 8]));
-        let mut sent = [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(), frame(SETTINGS, 0, 0, &[])].concat();
+        let mut sent = preface();
         sent.extend((1..400).step_by(2).flat_map(|stream| [get(stream), cancel(stream)].concat()).chain(get(401)));
 
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -23,12 +23,12 @@ use std::sync::atomic::Ordering;
 use std::task::Poll;
 
 use bytes::Bytes;
-use cluster::peer::{PeerBody, whole};
+use cluster::peer::{PeerBody, read_to_end, whole};
 use datafusion::physical_plan::{ExecutionPlan, execute_stream};
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt};
 use http::{HeaderMap, Request, Response, StatusCode};
-use http_body_util::{BodyExt, BodyStream, Limited, StreamBody};
+use http_body_util::{BodyExt, BodyStream, StreamBody};
 use hyper::body::{Frame, Incoming};
 use serde::de::DeserializeOwned;
 use tower::ServiceExt;
@@ -285,7 +285,7 @@ async fn read<T: DeserializeOwned>(body: Incoming) -> Result<T> {
 }
 
 async fn read_bytes(body: Incoming) -> Result<Bytes> {
-    Ok(Limited::new(body, MAX_BODY_BYTES).collect().await.map_err(|e| unreadable(&e))?.to_bytes())
+    read_to_end(body, MAX_BODY_BYTES).await.map_err(|e| unreadable(&e))
 }
 
 fn unreadable(why: &dyn fmt::Display) -> Error {
