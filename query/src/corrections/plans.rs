@@ -10,6 +10,7 @@
 //! | `common_sub_expression_eliminate` | it computed for all rows what stands in a filter twice and may fail there (`may_fail`) |
 //! | `replace_distinct_aggregate`, `eliminate_join`, `eliminate_duplicated_expr`, `optimize_projections` | they left out what a key seemed to settle (`false_keys`) |
 //! | `eliminate_group_by_constant` | of `GROUP BY time, time::date` it made two columns of one name |
+//! | `propagate_empty_relation` | of the one part that is left of a UNION it took the columns by their bare names, which a filter above took for those of another table |
 //! | `FilterPushdown` | left out: it knew columns by their names, and took the time of one table for that of another |
 //! | `LimitAggregation` | it looked for NaN, which equals nothing, among the groups that it kept, and gave it the place of any other value; and made room for ten times as many as a limit allows; it kept groups from a window, and knew columns by their names |
 //! | `ProjectionPushdown` | what is asked of some rows was computed for all: `a / b` below the filter `b > 0` |
@@ -22,7 +23,7 @@ use datafusion::common::config::ConfigOptions;
 use datafusion::common::tree_node::{Transformed, TreeNode, TreeNodeRecursion};
 use datafusion::common::{JoinSide, NullEquality, Result};
 use datafusion::logical_expr::utils::split_conjunction;
-use datafusion::logical_expr::{Aggregate, Expr, LogicalPlan};
+use datafusion::logical_expr::{Aggregate, Expr, LogicalPlan, Projection};
 use datafusion::optimizer::optimizer::ApplyOrder;
 use datafusion::optimizer::{Optimizer, OptimizerConfig, OptimizerRule};
 use datafusion::physical_expr::PhysicalExpr;
@@ -68,6 +69,7 @@ pub(crate) fn optimizer_rules() -> Vec<Rule> {
         ("eliminate_duplicated_expr", false_keys::unknown),
         ("optimize_projections", false_keys::unknown),
         ("eliminate_group_by_constant", fewer_groups),
+        ("propagate_empty_relation", part_that_is_left),
     ];
     for (name, careful) in all {
         let rule = rules.iter_mut().find(|rule| rule.name() == name).expect("DataFusion has this rule");
@@ -169,6 +171,19 @@ fn fewer_groups(rule: &Rule, plan: LogicalPlan, config: &dyn OptimizerConfig) ->
         LogicalPlan::Aggregate(aggregate) if aggregate.group_expr.iter().any(is_cast) => Ok(Transformed::no(plan)),
         _ => rule.rewrite(plan, config),
     }
+}
+
+/// A UNION of which one part has rows is that part, with its columns taken by their places.
+fn part_that_is_left(rule: &Rule, plan: LogicalPlan, config: &dyn OptimizerConfig) -> Result<Transformed<LogicalPlan>> {
+    let LogicalPlan::Union(union) = &plan else { return rule.rewrite(plan, config) };
+    let may_have_rows = |part: &&Arc<LogicalPlan>| !matches!(part.as_ref(), LogicalPlan::EmptyRelation(empty) if !empty.produce_one_row);
+    let [part] = union.inputs.iter().filter(may_have_rows).collect::<Vec<_>>()[..] else { return rule.rewrite(plan, config) };
+    if *part.schema() == union.schema {
+        return rule.rewrite(plan, config);
+    }
+    let columns = part.schema().iter().zip(union.schema.iter());
+    let columns = columns.map(|(column, (table, field))| Expr::from(column).alias_qualified(table.cloned(), field.name())).collect();
+    Ok(Transformed::yes(LogicalPlan::Projection(Projection::try_new_with_schema(columns, part.clone(), union.schema.clone())?)))
 }
 
 /// The rule goes through the whole plan by itself.
