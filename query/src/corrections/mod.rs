@@ -20,6 +20,7 @@
 //! | `ordered_once`, `other_rows`, `null_keys` | an order that says a thing twice; `lead` and `lag` with `IGNORE NULLS`; `RANGE` where the order is NULL |
 //! | `computed_keys` | an order by what it cannot reason about, which it refuses |
 //! | `distinct_texts`, `kept_texts` | memory that it takes for the texts of many groups and does not count |
+//! | `keys_once` | all pairs of rows with one key, which it goes through for `IN` and `EXISTS` |
 //! | `may_fail` | what may be an error, computed for rows that nobody asks for |
 //! | `plans` | its own rules, kept from plans that they get wrong |
 //!
@@ -47,6 +48,7 @@ mod extremes;
 mod false_orders;
 mod far_times;
 mod finer_merges;
+mod keys_once;
 mod lists;
 mod lossy_casts;
 mod moving_sums;
@@ -124,6 +126,7 @@ pub(crate) fn analyzer_rules() -> Vec<Arc<dyn AnalyzerRule + Send + Sync>> {
 /// DataFusion's rules that make a plan better, and ours.
 pub(crate) fn optimizer_rules() -> Vec<Arc<dyn OptimizerRule + Send + Sync>> {
     let mut rules = plans::optimizer_rules();
+    rules.push(Arc::new(keys_once::KeysOnce));
     rules.push(Arc::new(opaque::HideManyToOne));
     rules.push(Arc::new(zeros::BothZeros));
     rules.push(Arc::new(zeros::OneDistinctZero));
