@@ -23,9 +23,10 @@ use std::time::{Duration, Instant};
 use datafusion::arrow::array::RecordBatch;
 use datafusion::arrow::datatypes::{DataType, FieldRef, Schema};
 use datafusion::common::tree_node::{Transformed, TreeNode};
-use datafusion::common::{DataFusionError, Result};
+use datafusion::common::{DataFusionError, JoinType, Result};
 use datafusion::logical_expr::ColumnarValue;
 use datafusion::physical_expr::PhysicalExpr;
+use datafusion::physical_expr::expressions::lit;
 use datafusion::physical_expr_common::physical_expr::proto_encode::PhysicalExprEncodeCtx;
 use datafusion::physical_plan::ExecutionPlan;
 use datafusion::physical_plan::coop::CooperativeExec;
@@ -141,8 +142,14 @@ pub(crate) fn checked(plan: Arc<dyn ExecutionPlan>, stop: &Arc<Stop>) -> Result<
             let Some(filter) = join.filter() else { return Ok(Transformed::no(step)) };
             Arc::new(NestedLoopJoinExecBuilder::from(join).with_filter(Some(checked(filter))).build()?)
         } else if let Some(join) = step.downcast_ref::<HashJoinExec>() {
-            let Some(filter) = join.filter() else { return Ok(Transformed::no(step)) };
-            join.builder().with_filter(Some(checked(filter))).build_exec()?
+            // One that only asks whether a row has a match goes through all pairs without a row to show for it.
+            let gives_pairs = matches!(join.join_type(), JoinType::Inner | JoinType::Left | JoinType::Right | JoinType::Full);
+            let filter = match join.filter() {
+                Some(filter) => checked(filter),
+                None if gives_pairs => return Ok(Transformed::no(step)),
+                None => checked(&JoinFilter::new(lit(true), Vec::new(), Arc::new(Schema::empty()))),
+            };
+            join.builder().with_filter(Some(filter)).build_exec()?
         } else if let Some(join) = step.downcast_ref::<SortMergeJoinExec>() {
             let Some(filter) = join.filter() else { return Ok(Transformed::no(step)) };
             Arc::new(SortMergeJoinExec::try_new(

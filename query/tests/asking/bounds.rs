@@ -73,7 +73,7 @@ async fn a_query_stops_when_nobody_wants_it_any_more() {
 }
 
 /// Compute without ever giving a row: pairs that the filter refuses, pairs that are only counted, pairs of one key.
-const BUSY: [&str; 6] = [
+const BUSY: [&str; 7] = [
     "SELECT count(*) FROM generate_series(1, 1000000) a JOIN generate_series(1, 1000000) b ON a.value + b.value < 0",
     "SELECT max(a.value), max(b.value) FROM generate_series(1, 1000000) a LEFT JOIN generate_series(1, 1000000) b ON a.value * b.value < 0",
     "SELECT sum(a.value * b.value) FROM generate_series(1, 1000000) a, generate_series(1, 1000000) b",
@@ -81,6 +81,7 @@ const BUSY: [&str; 6] = [
      generate_series(1, 1000000)) b ON a.k = b.k WHERE a.value + b.value < 0",
     "WITH RECURSIVE n AS (SELECT 1 AS x UNION ALL SELECT x % 7 FROM n) SELECT count(*) FROM n",
     "SELECT max(m) FROM (SELECT median(value) OVER (ROWS BETWEEN CURRENT ROW AND UNBOUNDED FOLLOWING) AS m FROM generate_series(1, 600000))",
+    "SELECT count(*) FROM range(1000000) a WHERE (a.value % 2)::DOUBLE IN (SELECT (value % 2)::DOUBLE FROM range(1000000))",
 ];
 
 #[tokio::test(flavor = "multi_thread")]
