@@ -175,6 +175,7 @@ impl Bound {
 /// Tells the log of a query that failed.
 pub(crate) fn log(e: &Error) {
     match e.kind() {
+        _ if matches!(e, Error::Abandoned) => tracing::debug!("query abandoned"),
         ErrorKind::YourRequest => tracing::debug!(error = %e, "query failed"),
         ErrorKind::TryAgain => tracing::info!(error = %e, "query failed"),
         ErrorKind::Broken => tracing::error!(error = %e, "query failed"),

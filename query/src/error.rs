@@ -165,6 +165,9 @@ pub enum Error {
         /// Why.
         why: String,
     },
+    /// Whoever asked has left.
+    #[error("nobody waits for the answer any more")]
+    Abandoned,
     /// The node is stopping.
     #[error("the node is shutting down")]
     ShuttingDown,
@@ -226,6 +229,7 @@ impl Error {
             | Error::Later { .. }
             | Error::Lost { .. }
             | Error::StaleSchema { .. }
+            | Error::Abandoned
             | Error::ShuttingDown => ErrorKind::TryAgain,
             Error::Cluster(e) => e.kind(),
             Error::Storage(e) => e.kind(),
@@ -434,6 +438,7 @@ impl Error {
             Error::TooMany { limit } => Error::TooMany { limit: *limit },
             Error::OverMemory { message } => Error::OverMemory { message: message.clone() },
             Error::Wide { row_bytes } => Error::Wide { row_bytes: *row_bytes },
+            Error::Abandoned => Error::Abandoned,
             Error::ShuttingDown => Error::ShuttingDown,
             Error::Elsewhere { shard, why } => Error::Elsewhere { shard: *shard, why: why.clone() },
             Error::TooOld { shard, why } => Error::TooOld { shard: *shard, why: why.clone() },

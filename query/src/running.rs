@@ -193,6 +193,7 @@ impl Ticket {
     pub(crate) fn ended(mut self, outcome: Result<(), &Error>) {
         self.outcome = Some(match outcome {
             Ok(()) => ("done", None),
+            Err(Error::Abandoned) => return,
             Err(e) => (if matches!(e, Error::Killed { .. }) { "killed" } else { "failed" }, Some(cut(&e.to_string()))),
         });
     }
@@ -230,5 +231,29 @@ impl Drop for Ticket {
             state.ended.pop_front();
         }
         state.ended.push_back(seen);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_query_that_notices_that_its_asker_has_left_is_abandoned_and_has_not_failed() {
+        let running = Running::new(0, 1, 1, Metrics::default());
+        let asked = Asked {
+            database: "d",
+            sql: "SELECT 1",
+            access: &Access::Everything,
+            started: Timestamp(0),
+            timeout: Duration::from_secs(3_600),
+            is_remedy: false,
+        };
+        let ticket = running.admit(asked).unwrap();
+        ticket.stop.abandon();
+        let noticed = Error::from(ticket.stop.check().unwrap_err().inside());
+        ticket.ended(Err(&noticed));
+        let seen = running.seen().remove(0);
+        assert_eq!((&*seen.state, seen.error, running.metrics.failed.get()), ("abandoned", None, 0));
     }
 }

@@ -67,8 +67,8 @@ impl Told {
             Error::Damaged { shard, is_repaired: true, .. } => (Kind::TryAgain, Some(*shard)),
             Error::Damaged { shard, is_repaired: false, .. } => (Kind::Broken, Some(*shard)),
             Error::StaleSchema { .. } | Error::Storage(storage::Error::StaleSchema { .. }) => (Kind::StaleSchema, None),
-            // To whoever asked, a node that stops is one that went away.
-            Error::Lost { .. } | Error::ShuttingDown => (Kind::Lost, None),
+            // To whoever asked, a node that stops is one that went away. So is one that took the asker to have left.
+            Error::Lost { .. } | Error::Abandoned | Error::ShuttingDown => (Kind::Lost, None),
             other => match other.kind() {
                 ErrorKind::YourRequest => (Kind::YourRequest, None),
                 ErrorKind::TryAgain => (Kind::TryAgain, None),

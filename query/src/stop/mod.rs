@@ -98,7 +98,7 @@ impl Stop {
     pub(crate) fn check(&self) -> std::result::Result<(), Error> {
         match self.state.load(Ordering::Relaxed) {
             KILLED => Err(self.killed()),
-            UNWANTED => Err(Error::ShuttingDown),
+            UNWANTED => Err(Error::Abandoned),
             _ if Instant::now() >= self.at => Err(self.overdue()),
             _ => heap::check().map_err(|message| Error::OverMemory { message }),
         }
