@@ -3,13 +3,15 @@
 //! DataFusion's goes on from the other end: one more than the largest number is the smallest, and nobody hears of it. Here it is
 //! used as long as what has come cannot have left 64 bits, in whatever order; from then on its sum of decimals is, in 128 bits. Only
 //! results must fit into 64 again, and parts of a sum that travel from node to node, which have DataFusion's form.
+//! A sum of decimals that may have 38 digits goes the same way, from 128 bits to 256.
 
 use std::sync::Arc;
 
 use datafusion::arrow::array::{Array, ArrayRef, AsArray, BooleanArray, ListArray, PrimitiveArray};
 use datafusion::arrow::compute::{max, min};
 use datafusion::arrow::datatypes::{
-    ArrowPrimitiveType, DECIMAL128_MAX_PRECISION, DataType, Decimal128Type, Field, FieldRef, Int64Type, UInt64Type,
+    ArrowPrimitiveType, DECIMAL128_MAX_PRECISION, DECIMAL256_MAX_PRECISION, DataType, Decimal128Type, Decimal256Type, Field, FieldRef,
+    Int64Type, UInt64Type, i256,
 };
 use datafusion::common::{DataFusionError, Result, ScalarValue};
 use datafusion::execution::FunctionRegistry;
@@ -27,6 +29,8 @@ use super::moving_sums::Moving;
 use super::span_sums::SpanSum;
 
 const WIDE: DataType = DataType::Decimal128(DECIMAL128_MAX_PRECISION, 0);
+/// The digits of the largest decimal of 128 bits.
+const NINES: u128 = 10u128.pow(DECIMAL128_MAX_PRECISION as u32) - 1;
 
 /// Puts it in the place of DataFusion's, and `avg`, which has the same trouble with floats.
 pub(crate) fn register(session: &mut SessionState) {
@@ -56,19 +60,25 @@ pub(super) fn args_for<'a>(args: &AccumulatorArgs<'a>, kind: &DataType) -> Accum
     }
 }
 
-/// Makes the sum that suits the type of its result.
-fn made<A: ?Sized>(
-    args: &AccumulatorArgs<'_>,
-    make: impl Fn(AccumulatorArgs<'_>) -> Result<Box<A>>,
-) -> Result<std::result::Result<Widening<A>, Box<A>>> {
-    let kind = args.return_field.data_type();
-    let narrow = make(args_for(args, kind))?;
-    Ok(match kind {
-        DataType::Int64 | DataType::UInt64 => {
-            Ok(Widening { narrow, wide: make(args_for(args, &WIDE))?, kind: kind.clone(), most: 0, is_wide: false })
-        }
-        _ => Err(narrow),
-    })
+impl Sum {
+    /// Makes the sum that suits the type of its result.
+    fn made<A: ?Sized>(
+        &self,
+        args: &AccumulatorArgs<'_>,
+        make: impl Fn(AccumulatorArgs<'_>) -> Result<Box<A>>,
+    ) -> Result<std::result::Result<Widening<A>, Box<A>>> {
+        let kind = args.return_field.data_type();
+        let narrow = make(args_for(args, kind))?;
+        let wide = match kind {
+            DataType::Int64 | DataType::UInt64 => WIDE,
+            // DataFusion's mean has room already.
+            DataType::Decimal128(DECIMAL128_MAX_PRECISION, scale) if self.name() == "sum" => {
+                DataType::Decimal256(DECIMAL256_MAX_PRECISION, *scale)
+            }
+            _ => return Ok(Err(narrow)),
+        };
+        Ok(Ok(Widening { narrow, wide: make(args_for(args, &wide))?, kind: kind.clone(), most: 0, is_wide: false }))
+    }
 }
 
 impl AggregateUDFImpl for Sum {
@@ -95,7 +105,7 @@ impl AggregateUDFImpl for Sum {
         if self.name() == "sum" && matches!(args.return_field.data_type(), DataType::Duration(_)) {
             return Ok(Box::new(DistinctSum::new(args.return_field.data_type())));
         }
-        made(&args, |args| self.inner.accumulator(args)).map(|made| made.map_or_else(|inner| inner, |sum| Box::new(sum) as _))
+        self.made(&args, |args| self.inner.accumulator(args)).map(|made| made.map_or_else(|inner| inner, |sum| Box::new(sum) as _))
     }
 
     fn create_sliding_accumulator(&self, args: AccumulatorArgs<'_>) -> Result<Box<dyn Accumulator>> {
@@ -111,7 +121,7 @@ impl AggregateUDFImpl for Sum {
         if *args.return_field.data_type() == DataType::Float64 {
             return Ok(Box::new(Moving::new(self.name() == "avg")));
         }
-        made(&args, |args| self.inner.create_sliding_accumulator(args))
+        self.made(&args, |args| self.inner.create_sliding_accumulator(args))
             .map(|made| made.map_or_else(|inner| inner, |sum| Box::new(sum) as _))
     }
 
@@ -120,7 +130,8 @@ impl AggregateUDFImpl for Sum {
     }
 
     fn create_groups_accumulator(&self, args: AccumulatorArgs<'_>) -> Result<Box<dyn GroupsAccumulator>> {
-        made(&args, |args| self.inner.create_groups_accumulator(args)).map(|made| made.map_or_else(|inner| inner, |sum| Box::new(sum) as _))
+        self.made(&args, |args| self.inner.create_groups_accumulator(args))
+            .map(|made| made.map_or_else(|inner| inner, |sum| Box::new(sum) as _))
     }
 
     fn state_fields(&self, args: StateFieldsArgs<'_>) -> Result<Vec<FieldRef>> {
@@ -162,7 +173,7 @@ impl AggregateUDFImpl for Sum {
     }
 }
 
-/// A sum in 64 bits, then in 128.
+/// A sum in the bits of its result, then in twice as many.
 #[derive(Debug)]
 struct Widening<A: ?Sized> {
     narrow: Box<A>,
@@ -175,13 +186,17 @@ struct Widening<A: ?Sized> {
 }
 
 impl<A: ?Sized> Widening<A> {
-    /// Whether 64 bits are too few from these values on, and were not before.
+    /// Whether the bits of the result are too few from these values on, and were not before.
     fn outgrows(&mut self, values: &ArrayRef) -> bool {
         if self.is_wide {
             return false;
         }
-        self.most += farthest(values) * values.len() as u128;
-        let limit = if self.kind == DataType::UInt64 { u64::MAX.into() } else { i64::MAX as u128 };
+        self.most = self.most.saturating_add(farthest(values).saturating_mul(values.len() as u128));
+        let limit = match self.kind {
+            DataType::UInt64 => u64::MAX.into(),
+            DataType::Int64 => i64::MAX as u128,
+            _ => NINES,
+        };
         self.is_wide = self.most > limit;
         self.is_wide
     }
@@ -193,7 +208,11 @@ fn farthest(values: &ArrayRef) -> u128 {
         DataType::UInt64 => max(values.as_primitive::<UInt64Type>()).unwrap_or(0).into(),
         DataType::List(_) => {
             let within = values.as_list::<i32>().values();
-            farthest(within) * within.len() as u128
+            farthest(within).saturating_mul(within.len() as u128)
+        }
+        DataType::Decimal128(..) => {
+            let values = values.as_primitive::<Decimal128Type>();
+            [min(values), max(values)].into_iter().flatten().map(i128::unsigned_abs).max().unwrap_or(0)
         }
         _ => {
             let values = values.as_primitive::<Int64Type>();
@@ -202,7 +221,7 @@ fn farthest(values: &ArrayRef) -> u128 {
     }
 }
 
-/// The first column, or the values in its lists, as decimals. Others are counts.
+/// The first column, or the values in its lists, as decimals of twice the bits. Others are counts.
 fn widened(columns: &[ArrayRef]) -> Vec<ArrayRef> {
     fn wide<T: ArrowPrimitiveType<Native: Into<i128>>>(values: &ArrayRef) -> ArrayRef {
         let wide: PrimitiveArray<Decimal128Type> = values.as_primitive::<T>().unary(Into::into);
@@ -211,6 +230,10 @@ fn widened(columns: &[ArrayRef]) -> Vec<ArrayRef> {
     let mut columns = columns.to_vec();
     columns[0] = match columns[0].data_type() {
         DataType::UInt64 => wide::<UInt64Type>(&columns[0]),
+        DataType::Decimal128(_, scale) => {
+            let wide = columns[0].as_primitive::<Decimal128Type>().unary::<_, Decimal256Type>(i256::from_i128);
+            Arc::new(wide.with_data_type(DataType::Decimal256(DECIMAL256_MAX_PRECISION, *scale)))
+        }
         DataType::List(_) => with_values(&columns[0], widened(&[columns[0].as_list::<i32>().values().clone()]).swap_remove(0)),
         _ => wide::<Int64Type>(&columns[0]),
     };
@@ -231,6 +254,13 @@ fn narrowed(columns: &[ArrayRef], kind: &DataType) -> Result<Vec<ArrayRef>> {
         (DataType::List(_), _) => {
             let values = narrowed(&[columns[0].as_list::<i32>().values().clone()], kind)?.swap_remove(0);
             with_values(&columns[0], values)
+        }
+        (_, DataType::Decimal128(..)) => {
+            let fitting = |value: i256| {
+                let how = "a sum of decimals has more than 38 digits: keep fewer places, or sum another type, as in sum(x::DOUBLE)";
+                value.to_i128().filter(|value| value.unsigned_abs() <= NINES).ok_or_else(|| DataFusionError::Execution(how.to_owned()))
+            };
+            Arc::new(columns[0].as_primitive::<Decimal256Type>().try_unary::<_, Decimal128Type, _>(fitting)?.with_data_type(kind.clone()))
         }
         (_, DataType::UInt64) => narrow::<UInt64Type>(&columns[0])?,
         _ => narrow::<Int64Type>(&columns[0])?,
