@@ -97,6 +97,9 @@ enum Event {
 }
 
 impl Fleet {
+    /// Bytes of memory that a device takes at least, before it has made a point.
+    pub const DEVICE_BYTES: u64 = 400;
+
     /// A fleet at its start.
     pub fn new(options: FleetOptions) -> Fleet {
         assert!(options.devices > 0 && !options.kinds.is_empty(), "a fleet has devices of some kind");

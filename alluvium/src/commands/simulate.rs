@@ -18,6 +18,7 @@ use super::say;
 use crate::client;
 use crate::config::Span;
 use crate::exit::Exit;
+use crate::machine;
 use crate::print::thousands;
 use crate::tls;
 
@@ -151,6 +152,13 @@ pub(super) async fn run(args: SimulateArgs) -> anyhow::Result<()> {
 }
 
 async fn simulate(args: SimulateArgs, progress: Arc<Progress>) -> anyhow::Result<()> {
+    let room_for = machine::memory_bytes() / Fleet::DEVICE_BYTES;
+    if u64::from(args.devices) > room_for {
+        let (devices, room_for) = (thousands(args.devices.into()), thousands(room_for));
+        let why =
+            format!("{devices} devices do not fit into this machine's memory, which has room for {room_for} at most: give fewer --devices");
+        return Err(Exit::Usage(why).into());
+    }
     let fleet = FleetOptions {
         devices: args.devices,
         kinds: args.kinds.clone(),

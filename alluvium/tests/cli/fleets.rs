@@ -231,3 +231,9 @@ fn a_simulation_at_the_end_of_time_is_wrong_usage() {
         }
     }
 }
+
+#[test]
+fn more_devices_than_the_machine_has_room_for_are_wrong_usage() {
+    let ran = run(&["simulate", "--devices", "4294967295", "--points", "1", "--out", "-"]);
+    assert!(ran.code == 2 && ran.err.contains("give fewer --devices"), "{ran:#?}");
+}
