@@ -48,6 +48,10 @@ class Server:
                 self.is_ready.set()
         self.is_ready.set()
 
+    def keep_port(self):
+        """For clients that know one address: later starts listen where this one does."""
+        self.command[self.command.index("--listen") + 1] = f"127.0.0.1:{self.port}"
+
     def kill(self):
         self.process.kill()
         self.process.wait(PATIENCE_S)

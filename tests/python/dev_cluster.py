@@ -60,6 +60,12 @@ class DevCluster:
     def kill(self, node):
         self.signal(node, signal.SIGKILL)
 
+    def kill_all(self, nodes):
+        """Kills them at once, and waits until they have ended."""
+        for node in nodes:
+            self.kill(node)
+        self.wait(f"the end of {nodes}", lambda: not any(os.path.exists(f"/proc/{self.nodes[node]['pid']}") for node in nodes))
+
     def stop_node(self, node):
         """Tells one node to end, as Kubernetes would, and waits until it has."""
         told = sum(f"{node} has stopped" in line for line in list(self.said))

@@ -56,8 +56,7 @@ def test_kill_9_while_writing_loses_no_acknowledged_row(server):
 
 def test_the_fleet_verifies_after_kills_amid_flushes_and_compactions(tmp_path):
     server = Server(tmp_path / "data", "--shards", 2, "--flush-bytes", "1MiB")
-    # The fleet knows one address.
-    server.command[server.command.index("--listen") + 1] = f"127.0.0.1:{server.port}"
+    server.keep_port()
     fleet = subprocess.Popen([PROGRAM, "simulate", "--url", server.url, "--devices", "1000", "--points", "200000", "--batch", "500", "--verify"],
                              stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
     try:
