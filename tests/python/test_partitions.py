@@ -1,24 +1,30 @@
-"""A real cluster whose network is cut: the side with most of the replicas goes on, no other side acknowledges anything."""
+"""A real cluster whose network is cut or bad: the side with most of the replicas goes on, no other side acknowledges anything."""
 
+import itertools
 import json
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-import namespaces
-from dev_cluster import PROGRAM
+from hosted_cluster import HEADERS, NODES, ROLES, HostedCluster, of_role
+from network import CUT, Link, Unable
+from witness import Witness, chance, rounds
 
 SHARDS = 2
 
 
 @pytest.fixture
 def cluster(tmp_path):
-    why_not = namespaces.unable()
-    if why_not:
+    try:
+        one = HostedCluster(tmp_path)
+    except Unable as why_not:
         pytest.skip(f"{why_not}; cluster/tests/peers cuts the connections between nodes of one process")
-    one = namespaces.NetworkedCluster(tmp_path, PROGRAM, SHARDS)
-    yield one
-    one.close()
+    try:
+        with one.clients.entered():
+            one.start(SHARDS)
+            yield one
+    finally:
+        one.close()
 
 
 def lines(numbers):
@@ -60,7 +66,7 @@ def test_only_the_side_with_a_majority_writes_and_nothing_is_lost(cluster):
     # A leader is cut off, with a node of each other role beside it.
     lonely = leaders(cluster, "query-2")[0]
     few = [lonely, "ingest-1", "query-1"]
-    many = [name for name in cluster.hosts if name not in few]
+    many = [name for name in NODES if name not in few]
     cluster.partition(many, few)
     write_until_kept("ingest-2", range(100, 200))
     assert found(cluster, "query-2") == kept
@@ -86,7 +92,7 @@ def test_only_the_side_with_a_majority_writes_and_nothing_is_lost(cluster):
         assert kept <= found(cluster, node) <= tried, node
 
     # No side has a majority: nobody acknowledges, nobody answers, and afterwards all is as before.
-    cluster.partition(*([f"{role}-{number}" for role in namespaces.ROLES] for number in (1, 2, 3)))
+    cluster.partition(*([f"{role}-{number}" for role in ROLES] for number in (1, 2, 3)))
     with ThreadPoolExecutor() as pool:
         asked = pool.submit(cluster.ask, "query-2", "/sql?format=json", "SELECT count(*) FROM m")
         written = [pool.submit(write, f"ingest-{n}", range(400 + 100 * n, 500 + 100 * n)) for n in (1, 2, 3)]
@@ -98,3 +104,62 @@ def test_only_the_side_with_a_majority_writes_and_nothing_is_lost(cluster):
     for node in ["query-1", "query-2", "query-3"]:
         assert kept <= found(cluster, node) <= tried, node
     assert len(kept) >= 100 * 7
+
+
+def witness_of(cluster, rng):
+    to_write, to_ask = ([cluster.url(node) for node in of_role(role)] for role in ("ingest", "query"))
+    return Witness(rng, to_write, to_ask, HEADERS, timeout=5)
+
+
+def both_ways(one, others, link=CUT):
+    return {pair: link for other in others if other != one for pair in [(one, other), (other, one)]}
+
+
+def everywhere(link):
+    return dict.fromkeys(itertools.permutations(NODES, 2), link)
+
+
+# By a leader and another storage node: the links that are not whole. With each, a majority is left that everybody reaches.
+BEARABLE = {
+    "a leader hears nobody": lambda leader, _: {(node, leader): CUT for node in NODES},
+    "nobody hears a leader": lambda leader, _: {(leader, node): CUT for node in NODES},
+    "a leader is cut off from the storage nodes only": lambda leader, _: both_ways(leader, of_role("storage")),
+    "two storage nodes do not hear each other": lambda leader, other: both_ways(leader, [other]),
+    "a storage node does not hear a leader": lambda leader, other: {(leader, other): CUT},
+    "a leader loses a third of its packets": lambda leader, _: both_ways(leader, NODES, Link(lost=0.3)),
+    "a leader is far away": lambda leader, _: both_ways(leader, NODES, Link(delay_s=0.2)),
+    "all lose packets": lambda *_: everywhere(Link(lost=0.02)),
+    "packets are late, doubled and out of order": lambda *_: everywhere(Link(doubled=0.1, delay_s=0.005, jitter_s=0.02)),
+}
+
+
+def test_writes_and_questions_go_on_in_order_while_the_network_is_bad(cluster):
+    rng = chance()
+    faults = itertools.cycle(rng.sample(list(BEARABLE), len(BEARABLE)))
+    with witness_of(cluster, rng) as witness:
+        for _, fault in zip(rounds(len(BEARABLE)), faults):
+            witness.wait()
+            leader = rng.choice([node for node in leaders(cluster, "query-1") if node] or of_role("storage"))
+            other = rng.choice([node for node in of_role("storage") if node != leader])
+            print(f"{fault} ({leader}, {other}): ", end="")
+            cluster.network.links = BEARABLE[fault](leader, other)
+            print(f"all went on after {witness.wait():.1f} s, five more requests took {witness.wait(5):.1f} s")
+            cluster.heal()
+        witness.wait()
+    assert not cluster.trouble()
+
+
+def test_no_answer_is_wrong_whatever_the_links_do_and_all_goes_on_once_they_are_whole(cluster):
+    rng = chance()
+    links = [CUT, CUT, Link(lost=0.3), Link(delay_s=0.3), Link(doubled=0.3, jitter_s=1)]
+    with witness_of(cluster, rng) as witness:
+        for _ in rounds(2):
+            print(f"all went on after {witness.wait():.1f} s")
+            for _ in range(3):
+                share = rng.uniform(0.1, 0.5)
+                cluster.network.links = {pair: rng.choice(links) for pair in itertools.permutations(NODES, 2) if rng.random() < share}
+                # How long the fault lasts: nothing need happen meanwhile that could be waited for.
+                witness.ended.wait(rng.uniform(0.2, 3))
+            cluster.heal()
+        witness.wait()
+    assert not cluster.trouble()
