@@ -133,8 +133,6 @@ impl Sessions {
         options.execution.skip_physical_aggregate_schema_check = true;
         // Of two windows, one above the other, it takes the rows that one of them needs.
         options.optimizer.enable_window_limits = false;
-        // DISTINCT is given its LIMIT before it is known to get rows in order, as from a window, and fails if it does.
-        options.optimizer.enable_distinct_aggregation_soft_limit = false;
         // No scan has use for it, and once it is filled it cannot be read on another node.
         options.optimizer.enable_join_dynamic_filter_pushdown = false;
         spill::configure(options, self.memory_bytes);
