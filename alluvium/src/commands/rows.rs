@@ -6,7 +6,7 @@
 use std::io::{IsTerminal, Write};
 use std::sync::Arc;
 
-use arrow::array::{ArrayRef, BooleanArray, Int64Array, RecordBatch, StringArray, UInt64Array};
+use arrow::array::{ArrayRef, RecordBatch, StringArray, UInt64Array};
 use arrow::ipc::writer::StreamWriter;
 use clap::ValueEnum;
 use parquet::arrow::ArrowWriter;
@@ -50,13 +50,72 @@ impl Format {
     }
 }
 
-/// Prints objects that all have the same fields; `shown` are the columns of a table, and the first ones elsewhere. A terminal without room
-/// for all goes without the `spare` ones first.
-pub(super) fn print(out: &mut impl Write, format: Format, shown: &[&str], spare: &[&str], rows: &[Value]) -> anyhow::Result<()> {
+/// A field of rows, by its name and what it holds where it is not null.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Column {
+    Text(&'static str),
+    /// Whole, and not below 0.
+    Number(&'static str),
+}
+
+impl Column {
+    pub(super) fn name(self) -> &'static str {
+        let (Column::Text(name) | Column::Number(name)) = self;
+        name
+    }
+
+    fn of(self, rows: &[Value]) -> ArrayRef {
+        let values = rows.iter().map(|row| &row[self.name()]);
+        match self {
+            Column::Text(_) => Arc::new(values.map(Value::as_str).collect::<StringArray>()),
+            Column::Number(_) => Arc::new(values.map(Value::as_u64).collect::<UInt64Array>()),
+        }
+    }
+
+    fn is_in(self, row: &Value) -> bool {
+        row.get(self.name())
+            .is_some_and(|value| value.is_null() || if let Column::Text(_) = self { value.is_string() } else { value.is_u64() })
+    }
+}
+
+/// All fields of some kind of rows: a program gets the same columns, of the same types, however few rows there are.
+#[derive(Debug)]
+pub(super) struct Columns {
+    /// Those of a table, and the first ones elsewhere.
+    pub(super) shown: &'static [Column],
+    /// The names of those that a terminal without room for all goes without first.
+    pub(super) spare: &'static [&'static str],
+    /// For programs only.
+    pub(super) more: &'static [Column],
+}
+
+impl Columns {
+    /// The rows as a table for eyes.
+    pub(super) fn sheet(&self, rows: &[Value]) -> Sheet {
+        let names: Vec<&str> = self.shown.iter().map(|column| column.name()).collect();
+        let cells = rows.iter().map(|row| names.iter().map(|name| cell(&row[*name])).collect()).collect();
+        Sheet::of_words(&names, cells).with_spare(self.spare)
+    }
+
+    fn all(&self) -> impl Iterator<Item = Column> {
+        self.shown.iter().chain(self.more).copied()
+    }
+
+    fn are_those_of(&self, row: &Value) -> bool {
+        row.as_object().is_some_and(|fields| fields.len() == self.all().count()) && self.all().all(|column| column.is_in(row))
+    }
+
+    fn batch(&self, rows: &[Value]) -> anyhow::Result<RecordBatch> {
+        Ok(RecordBatch::try_from_iter_with_nullable(self.all().map(|column| (column.name(), column.of(rows), true)))?)
+    }
+}
+
+/// Prints objects whose fields are these columns.
+pub(super) fn print(out: &mut impl Write, format: Format, columns: &Columns, rows: &[Value]) -> anyhow::Result<()> {
+    debug_assert!(rows.iter().all(|row| columns.are_those_of(row)), "{rows:?} are not of {columns:?}");
     match format {
         Format::Table => {
-            let cells = rows.iter().map(|row| shown.iter().map(|name| cell(&row[*name])).collect()).collect();
-            Sheet::of_words(shown, cells).with_spare(spare).draw(out, terminal_width())?;
+            columns.sheet(rows).draw(out, terminal_width())?;
         }
         Format::Json => writeln!(out, "{}", serde_json::to_string_pretty(rows)?)?,
         Format::Jsonl => {
@@ -64,16 +123,16 @@ pub(super) fn print(out: &mut impl Write, format: Format, shown: &[&str], spare:
                 writeln!(out, "{row}")?;
             }
         }
-        Format::Csv => arrow::csv::Writer::new(&mut *out).write(&batch(shown, rows)?)?,
+        Format::Csv => arrow::csv::Writer::new(&mut *out).write(&columns.batch(rows)?)?,
         Format::Parquet => {
-            let (batch, mut bytes) = (batch(shown, rows)?, Vec::new());
+            let (batch, mut bytes) = (columns.batch(rows)?, Vec::new());
             let mut writer = ArrowWriter::try_new(&mut bytes, batch.schema(), None)?;
             writer.write(&batch)?;
             writer.close()?;
             out.write_all(&bytes)?;
         }
         Format::Arrow => {
-            let batch = batch(shown, rows)?;
+            let batch = columns.batch(rows)?;
             let mut writer = StreamWriter::try_new(&mut *out, &batch.schema())?;
             writer.write(&batch)?;
             writer.finish()?;
@@ -90,34 +149,6 @@ fn cell(value: &Value) -> String {
     }
 }
 
-/// The rows as columns: numbers and truths where all are, text otherwise.
-fn batch(shown: &[&str], rows: &[Value]) -> anyhow::Result<RecordBatch> {
-    let rest = rows.first().and_then(Value::as_object).into_iter().flat_map(|row| row.keys().map(String::as_str));
-    let names: Vec<&str> = shown.iter().copied().chain(rest.filter(|name| !shown.contains(name))).collect();
-    Ok(RecordBatch::try_from_iter_with_nullable(names.into_iter().map(|name| {
-        let values: Vec<&Value> = rows.iter().map(|row| &row[name]).collect();
-        (name, column(&values), true)
-    }))?)
-}
-
-fn column(values: &[&Value]) -> ArrayRef {
-    let all = |fits: fn(&Value) -> bool| values.iter().any(|v| !v.is_null()) && values.iter().all(|v| v.is_null() || fits(v));
-    if all(Value::is_u64) {
-        Arc::new(values.iter().map(|v| v.as_u64()).collect::<UInt64Array>())
-    } else if all(Value::is_i64) {
-        Arc::new(values.iter().map(|v| v.as_i64()).collect::<Int64Array>())
-    } else if all(Value::is_boolean) {
-        Arc::new(values.iter().map(|v| v.as_bool()).collect::<BooleanArray>())
-    } else {
-        let text = |value: &Value| match value {
-            Value::Null => None,
-            Value::String(text) => Some(text.clone()),
-            other => Some(other.to_string()),
-        };
-        Arc::new(values.iter().map(|v| text(v)).collect::<StringArray>())
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use arrow::ipc::reader::StreamReader;
@@ -127,7 +158,8 @@ mod tests {
 
     fn printed(format: Format, rows: &[Value]) -> Vec<u8> {
         let mut out = Vec::new();
-        print(&mut out, format, &["name", "rows"], &[], rows).unwrap();
+        let columns = Columns { shown: &[Column::Text("name"), Column::Number("rows")], spare: &[], more: &[Column::Text("path")] };
+        print(&mut out, format, &columns, rows).unwrap();
         out
     }
 
@@ -150,8 +182,10 @@ mod tests {
     }
 
     #[test]
-    fn no_rows_still_have_columns() {
-        assert_eq!(printed(Format::Csv, &[]), b"name,rows\n");
+    fn no_rows_have_the_same_columns() {
+        let schema = |rows: &[Value]| StreamReader::try_new(printed(Format::Arrow, rows).as_slice(), None).unwrap().schema();
+        assert_eq!(schema(&[]), schema(&[json!({"name": "a", "rows": 7, "path": "/x"})]));
+        assert_eq!(printed(Format::Csv, &[]), b"name,rows,path\n");
         assert_eq!(printed(Format::Jsonl, &[]), b"");
         assert_eq!(printed(Format::Json, &[]), b"[]\n");
     }

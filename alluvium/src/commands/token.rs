@@ -13,7 +13,8 @@ use http::Method;
 use model::Timestamp;
 use serde::Deserialize;
 
-use super::rows::{self, Format};
+use super::rows::Column::Text;
+use super::rows::{self, Columns, Format};
 use crate::client::{Client, ServerArgs, secret, whole};
 use crate::exit::Exit;
 use crate::print::printable;
@@ -191,7 +192,8 @@ async fn list(args: ListArgs) -> anyhow::Result<()> {
     }
     let tokens: Vec<Shown> = serde_json::from_slice(&answer)?;
     let row = |t: &Shown| serde_json::json!({"name": t.name, "permissions": t.permissions(), "database": t.database, "created": t.created});
-    rows::print(&mut out, format, &["name", "permissions", "database", "created"], &[], &tokens.iter().map(row).collect::<Vec<_>>())
+    let columns = Columns { shown: &[Text("name"), Text("permissions"), Text("database"), Text("created")], spare: &[], more: &[] };
+    rows::print(&mut out, format, &columns, &tokens.iter().map(row).collect::<Vec<_>>())
 }
 
 async fn revoke(args: RevokeArgs) -> anyhow::Result<()> {

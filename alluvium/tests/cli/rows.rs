@@ -272,7 +272,7 @@ fn commands_print_csv_into_a_pipe_and_any_other_format_when_asked() {
     node.write("phone,device_id=a v=1.5 1\n");
     let data = data.to_str().expect("a plain name");
     assert_eq!(run(&["inspect", "manifest", data, "--format", "json"]).done(), "[]\n", "nothing is in files yet");
-    assert_eq!(run(&["inspect", "manifest", data]).done(), "shard,database,table,rows,bytes,min_time,max_time,file\n");
+    let no_files = run(&["inspect", "manifest", data]).done();
     node.ask(&["sql", "FLUSH"]).done();
     let status = |more: &[&str]| run(&[&["cluster", "status", "--url", &node.url][..], more].concat());
 
@@ -294,6 +294,7 @@ fn commands_print_csv_into_a_pipe_and_any_other_format_when_asked() {
     let manifest = run(&["inspect", "manifest", data]).done();
     assert!(manifest.starts_with("shard,database,table,rows,bytes,min_time,max_time,file,checksum,"), "{manifest}");
     assert_eq!(manifest.lines().count(), 2, "{manifest}");
+    assert_eq!(manifest.split_inclusive('\n').next(), Some(no_files.as_str()));
     let listed: Vec<serde_json::Value> =
         serde_json::from_str(&run(&["inspect", "manifest", data, "--format", "json"]).done()).expect("JSON");
     let file = listed[0]["path"].as_str().expect("a path");

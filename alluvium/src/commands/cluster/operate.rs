@@ -17,7 +17,8 @@ use serde_json::{Value, json};
 use storage::disk::RealDisk;
 
 use crate::client::{self, Client, ServerArgs, whole};
-use crate::commands::rows::{self, Format};
+use crate::commands::rows::Column::{Number, Text};
+use crate::commands::rows::{self, Columns, Format};
 use crate::config::Span;
 use crate::exit::Exit;
 use crate::operate::{NodeStatus, ShardStatus, Status};
@@ -195,9 +196,9 @@ pub(super) async fn status(args: StatusArgs) -> anyhow::Result<()> {
         let all = json!({"cluster": status.cluster, "nodes": nodes, "shards": shards, "metadata_voters": status.metadata_voters, "undecided": status.undecided});
         writeln!(out, "{}", serde_json::to_string_pretty(&all)?)?;
     } else {
-        rows::print(&mut out, format, &NODE, &SPARE_OF_NODE, &nodes)?;
+        rows::print(&mut out, format, &NODE, &nodes)?;
         if matches!(format, Format::Table | Format::Jsonl) {
-            rows::print(&mut out, format, &SHARD, &SPARE_OF_SHARD, &shards)?;
+            rows::print(&mut out, format, &SHARD, &shards)?;
         } else {
             // One table has no place for them: what is to be known of them is told beside it.
             for shard in shards.iter().filter(|shard| shard["state"] != "fine") {
@@ -243,11 +244,16 @@ fn verdict(status: &Status) -> Option<String> {
     (!all.is_empty()).then(|| all.join("\n"))
 }
 
-/// The columns of a status' two tables, and those of them that a narrow terminal can spare.
-const NODE: [&str; 8] = ["node", "roles", "state", "leads", "holds", "http", "rpc", "version"];
-const SPARE_OF_NODE: [&str; 3] = ["rpc", "version", "http"];
-const SHARD: [&str; 7] = ["shard", "leader", "replicas", "term", "applied", "rows_in_memory", "state"];
-const SPARE_OF_SHARD: [&str; 3] = ["rows_in_memory", "term", "applied"];
+const NODE: Columns = Columns {
+    shown: &[Text("node"), Text("roles"), Text("state"), Number("leads"), Number("holds"), Text("http"), Text("rpc"), Text("version")],
+    spare: &["rpc", "version", "http"],
+    more: &[Text("id"), Number("incarnation")],
+};
+const SHARD: Columns = Columns {
+    shown: &[Number("shard"), Text("leader"), Text("replicas"), Number("term"), Number("applied"), Number("rows_in_memory"), Text("state")],
+    spare: &["rows_in_memory", "term", "applied"],
+    more: &[Text("placed"), Number("wal_bytes")],
+};
 
 fn nodes_of(status: &Status) -> Vec<Value> {
     let shown = |node: &NodeStatus| match (node.state.as_str(), node.answers) {
@@ -449,14 +455,13 @@ mod tests {
     use cluster::Held;
 
     use super::*;
-    use crate::print::Sheet;
 
     #[test]
     fn a_terminal_of_80_columns_has_room_for_who_leads_and_holds() {
-        let wide = |names: &[&str], spare: &[&str]| Sheet::of_words(names, vec![vec!["x".repeat(12); names.len()]]).with_spare(spare);
-        let nodes = wide(&NODE, &SPARE_OF_NODE);
+        let wide = |of: &Columns| of.sheet(&[of.shown.iter().map(|column| (column.name(), "x".repeat(12))).collect()]);
+        let nodes = wide(&NODE);
         assert_eq!(nodes.draw_table(&mut Vec::new(), Some(80)).unwrap(), ["http", "rpc", "version"]);
-        let shards = wide(&SHARD, &SPARE_OF_SHARD);
+        let shards = wide(&SHARD);
         assert_eq!(shards.draw_table(&mut Vec::new(), Some(80)).unwrap(), ["term", "rows_in_memory"]);
     }
 

@@ -10,10 +10,32 @@ use storage::disk::{Disk, RealDisk};
 use storage::manifest::{self, FileMeta};
 
 use super::{PathArgs, time_text};
-use crate::commands::rows::{self, Format};
+use crate::commands::rows::Column::{Number, Text};
+use crate::commands::rows::{self, Columns, Format};
 
-const SHOWN: [&str; 8] = ["shard", "database", "table", "rows", "bytes", "min_time", "max_time", "file"];
-const SPARE: [&str; 3] = ["max_time", "min_time", "bytes"];
+const COLUMNS: Columns = Columns {
+    shown: &[
+        Number("shard"),
+        Text("database"),
+        Text("table"),
+        Number("rows"),
+        Number("bytes"),
+        Text("min_time"),
+        Text("max_time"),
+        Text("file"),
+    ],
+    spare: &["max_time", "min_time", "bytes"],
+    more: &[
+        Text("checksum"),
+        Number("database_id"),
+        Number("from_index"),
+        Number("level"),
+        Text("path"),
+        Number("schema_version"),
+        Number("table_id"),
+        Number("to_index"),
+    ],
+};
 
 pub(super) fn run(args: &PathArgs) -> anyhow::Result<()> {
     let dir = if args.path.is_file() { super::folder_of(&args.path) } else { &args.path };
@@ -36,7 +58,7 @@ pub(super) fn run(args: &PathArgs) -> anyhow::Result<()> {
         let live = manifest.files.values().filter(|file| !catalog.has_forgotten(file.table));
         rows.extend(live.map(|file| row(&shard.dir, number, file, &catalog)));
     }
-    rows::print(&mut std::io::stdout().lock(), Format::or_usual(args.format), &SHOWN, &SPARE, &rows)
+    rows::print(&mut std::io::stdout().lock(), Format::or_usual(args.format), &COLUMNS, &rows)
 }
 
 fn row(dir: &Path, shard: Option<u32>, file: &FileMeta, catalog: &Catalog) -> Value {

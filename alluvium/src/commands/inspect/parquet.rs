@@ -9,10 +9,15 @@ use storage::disk::RealDisk;
 use storage::parquet_file::{self, ColumnReport};
 
 use super::{PathArgs, time_text};
-use crate::commands::rows::{self, Format};
+use crate::commands::rows::Column::{Number, Text};
+use crate::commands::rows::{self, Columns, Format};
 use crate::print::thousands;
 
-const SHOWN: [&str; 6] = ["column", "type", "compressed_bytes", "plain_bytes", "nulls", "encodings"];
+const COLUMNS: Columns = Columns {
+    shown: &[Text("column"), Text("type"), Number("compressed_bytes"), Number("plain_bytes"), Number("nulls"), Text("encodings")],
+    spare: &["plain_bytes", "encodings"],
+    more: &[],
+};
 
 pub(super) fn run(args: &PathArgs) -> anyhow::Result<()> {
     let path = args.path.canonicalize().with_context(|| format!("could not open {}", args.path.display()))?;
@@ -33,7 +38,7 @@ pub(super) fn run(args: &PathArgs) -> anyhow::Result<()> {
             writeln!(out, "{}", serde_json::to_string_pretty(&about)?)?;
         }
         format => {
-            rows::print(&mut out, format, &SHOWN, &["plain_bytes", "encodings"], &columns)?;
+            rows::print(&mut out, format, &COLUMNS, &columns)?;
             // Below a drawn table; a program that reads columns has no use for sentences.
             let mut out: Box<dyn Write> = if format == Format::Table { Box::new(out) } else { Box::new(std::io::stderr()) };
             let (rows, bytes) = (thousands(file.rows), thousands(file.bytes));

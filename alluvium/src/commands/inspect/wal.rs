@@ -10,12 +10,25 @@ use storage::disk::RealDisk;
 use storage::wal::{self, LogSurvey};
 
 use crate::commands::doctor::logs_in;
-use crate::commands::rows::{self, Format};
+use crate::commands::rows::Column::{Number, Text};
+use crate::commands::rows::{self, Columns, Format};
 use crate::commands::say;
 use crate::exit::Exit;
 
-const SHOWN: [&str; 8] = ["segment", "first", "last", "records", "marks", "used_bytes", "bytes", "state"];
-const SPARE: [&str; 3] = ["marks", "used_bytes", "bytes"];
+const COLUMNS: Columns = Columns {
+    shown: &[
+        Text("segment"),
+        Number("first"),
+        Number("last"),
+        Number("records"),
+        Number("marks"),
+        Number("used_bytes"),
+        Number("bytes"),
+        Text("state"),
+    ],
+    spare: &["marks", "used_bytes", "bytes"],
+    more: &[Number("format"), Number("number"), Number("torn_bytes")],
+};
 /// Times that a log is read whose trouble is another one each time.
 const LOOKS: usize = 5;
 
@@ -50,7 +63,7 @@ pub(super) fn run(args: &WalArgs) -> anyhow::Result<()> {
     }
     anyhow::ensure!(!rows.is_empty() || !damage.is_empty(), "there is no segment of a log in {}", args.path.display());
     // Damage counts for more than a reader that has gone away.
-    let printed = rows::print(&mut std::io::stdout().lock(), Format::or_usual(args.format), &SHOWN, &SPARE, &rows);
+    let printed = rows::print(&mut std::io::stdout().lock(), Format::or_usual(args.format), &COLUMNS, &rows);
     for error in &damage {
         say(std::io::stderr(), &format!("damaged  {error}"))?;
     }
