@@ -353,9 +353,7 @@ impl Cluster {
         }
         for slot in self.residents.all() {
             let Ok(served) = &slot.served else { continue };
-            if let Err(error) = served.replica.raft().shutdown().await {
-                tracing::warn!(group = served.replica.name(), %error, "a group did not stop cleanly");
-            }
+            served.replica.shut_down().await;
             served.replica.log().mark();
         }
         self.metadata.shutdown().await;

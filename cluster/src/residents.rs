@@ -237,9 +237,7 @@ impl Cluster {
         }
         if let Ok(served) = &slot.served {
             // The group first: what waits for it learns that its outcome is unknown, and asks whoever leads now.
-            if let Err(error) = served.replica.raft().shutdown().await {
-                tracing::warn!(%shard, %error, "its group did not stop cleanly");
-            }
+            served.replica.shut_down().await;
             let upkeep = served.upkeep.clone();
             let _ = tokio::task::spawn_blocking(move || Upkeep::stop(&[upkeep])).await;
         }

@@ -44,6 +44,8 @@ pub(super) struct Queue {
     /// Whether one of the writers that wait will form the next group.
     is_forming: bool,
     closed: bool,
+    /// Whether the group was ended on purpose: what it then leaves unanswered is no failure of it.
+    is_shut_down: bool,
 }
 
 pub(super) type Answered = oneshot::Receiver<Result<Applied>>;
@@ -185,6 +187,14 @@ impl Replica {
             settled.await;
         }
     }
+
+    /// Ends its part in the group. Who still waits for a write learns that the outcome is unknown.
+    pub(crate) async fn shut_down(&self) {
+        self.queue.lock().is_shut_down = true;
+        if let Err(error) = self.parts.raft.shutdown().await {
+            tracing::warn!(group = self.name(), %error, "a group did not stop cleanly");
+        }
+    }
 }
 
 impl Waits for Waiting {
@@ -262,7 +272,7 @@ impl InFlight {
 impl Drop for InFlight {
     fn drop(&mut self) {
         let replica = &self.replica;
-        if !self.answers.is_empty() {
+        if !self.answers.is_empty() && !replica.queue.lock().is_shut_down {
             // openraft let go of it without a word: its core has ended.
             let why = replica.parts.raft.metrics().borrow_watched().running_state.as_ref().err().map(ToString::to_string);
             let why = why.unwrap_or_else(|| "its raft core has ended".to_owned());
@@ -273,7 +283,7 @@ impl Drop for InFlight {
             let mut queue = replica.queue.lock();
             queue.bytes -= self.bytes;
             queue.groups -= 1;
-            if replica.stopped().is_some() {
+            if queue.is_shut_down || replica.stopped().is_some() {
                 // Nothing of these was proposed; each is told so by its dropped sender.
                 let left: Vec<Waiting> = queue.waiting.drain(..).collect();
                 let bytes: usize = left.iter().map(|w| w.bytes).sum();

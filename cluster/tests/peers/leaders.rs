@@ -491,6 +491,21 @@ async fn a_leader_that_is_cut_off_while_it_flushes_stops_all_the_same() {
     tokio::time::timeout(PATIENCE, node.shutdown()).await.expect("it stops");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_group_that_is_ended_with_a_write_on_its_way_has_not_failed() {
+    let mut world = World::new(&["storage", "storage", "storage"], 1);
+    world.start(&[0, 1, 2], Some(3)).await;
+    let (shard, table) = (ShardId(0), world.table().await);
+    let leader = world.leader(shard).await;
+    let node = world.node(leader).clone();
+    write(&node, &table, 0, 0..1, &mut Rows::new()).await;
+    world.partition(&[&[leader], &[(leader + 1) % 3, (leader + 2) % 3]]);
+    let (written, ()) = tokio::join!(node.write(shard, part(&node, &table, 1, "phone-1", &[(1, 1.0)]).1), node.shutdown());
+    assert_eq!(written.expect_err("nobody has heard of it").kind(), model::ErrorKind::TryAgain);
+    let read = node.read_stale(shard).err();
+    assert!(!matches!(read, Some(cluster::Error::Stopped { .. })), "{read:?}");
+}
+
 /// One follower hears nobody for a while, then only the old leader, whose term is over.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_deposed_leader_that_is_heard_again_makes_no_rows_seem_young() {
