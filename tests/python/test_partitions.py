@@ -6,25 +6,16 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from hosted_cluster import HEADERS, NODES, ROLES, HostedCluster, of_role
-from network import CUT, Link, Unable
-from witness import Witness, chance, rounds
-
-SHARDS = 2
+from hosted_cluster import NODES, ROLES, hosted, of_role
+from network import CUT, Link
+from witness import chance, rounds
 
 
 @pytest.fixture
 def cluster(tmp_path):
-    try:
-        one = HostedCluster(tmp_path)
-    except Unable as why_not:
-        pytest.skip(f"{why_not}; cluster/tests/peers cuts the connections between nodes of one process")
-    try:
-        with one.clients.entered():
-            one.start(SHARDS)
-            yield one
-    finally:
-        one.close()
+    with hosted(tmp_path) as one:
+        one.start()
+        yield one
 
 
 def lines(numbers):
@@ -40,8 +31,7 @@ def found(cluster, node):
 
 
 def leaders(cluster, node):
-    status = json.loads(cluster.until(lambda a: a[0] == 200, node, "/cluster/v1/status")[1])
-    return [shard["leader"] for shard in status["shards"]]
+    return [shard["leader"] for shard in cluster.status(node)["shards"]]
 
 
 def test_only_the_side_with_a_majority_writes_and_nothing_is_lost(cluster):
@@ -106,11 +96,6 @@ def test_only_the_side_with_a_majority_writes_and_nothing_is_lost(cluster):
     assert len(kept) >= 100 * 7
 
 
-def witness_of(cluster, rng):
-    to_write, to_ask = ([cluster.url(node) for node in of_role(role)] for role in ("ingest", "query"))
-    return Witness(rng, to_write, to_ask, HEADERS, timeout=5)
-
-
 def both_ways(one, others, link=CUT):
     return {pair: link for other in others if other != one for pair in [(one, other), (other, one)]}
 
@@ -136,7 +121,7 @@ BEARABLE = {
 def test_writes_and_questions_go_on_in_order_while_the_network_is_bad(cluster):
     rng = chance()
     faults = itertools.cycle(rng.sample(list(BEARABLE), len(BEARABLE)))
-    with witness_of(cluster, rng) as witness:
+    with cluster.witness(rng) as witness:
         for _, fault in zip(rounds(len(BEARABLE)), faults):
             witness.wait()
             leader = rng.choice([node for node in leaders(cluster, "query-1") if node] or of_role("storage"))
@@ -152,7 +137,7 @@ def test_writes_and_questions_go_on_in_order_while_the_network_is_bad(cluster):
 def test_no_answer_is_wrong_whatever_the_links_do_and_all_goes_on_once_they_are_whole(cluster):
     rng = chance()
     links = [CUT, CUT, Link(lost=0.3), Link(delay_s=0.3), Link(doubled=0.3, jitter_s=1)]
-    with witness_of(cluster, rng) as witness:
+    with cluster.witness(rng) as witness:
         for _ in rounds(2):
             print(f"all went on after {witness.wait():.1f} s")
             for _ in range(3):
