@@ -68,10 +68,37 @@ fn look_for_missing(disk: &Arc<dyn Disk>, data_dir: &Path, wrong: &mut Vec<Wrong
     }
     let has = |shard: ShardId| shards.iter().any(|held| held.number == shard.0);
     for shard in expected.into_iter().filter(|shard| !has(*shard)) {
-        let what = "the shard is missing: by the metadata, or by DIR/replicas, this node holds it";
-        wrong.push((data_dir.join("shards").join(shard.to_string()), what.to_owned()));
+        wrong.push(shard_is_missing(data_dir, shard));
     }
     Ok(())
+}
+
+/// The shards whose rows the manifests of a directory do not name, because a manifest or a whole folder is gone. The node may be running.
+pub fn unlisted_shards(disk: &Arc<dyn Disk>, data_dir: &Path) -> Result<Vec<(PathBuf, String)>> {
+    // Damage of it is told by `check_data_dir`.
+    let known = || KnownReplicas::open(disk.clone(), data_dir).map(|known| known.shards()).unwrap_or_default();
+    let (before, shards, after) = (known(), Held::all(&**disk, data_dir)?, known());
+    let is_missing = |shard: &ShardId| after.contains(shard) && !shards.iter().any(|held| held.number == shard.0);
+    let mut wrong: Vec<Wrong> = before.into_iter().filter(is_missing).map(|shard| shard_is_missing(data_dir, shard)).collect();
+    for shard in shards.iter().filter(|shard| !shard.manifest_is_there) {
+        let path = shard.dir.join("data").join(manifest::FILE);
+        // In this order: a log lets go only of what a manifest covers already.
+        if let Some(purged) = purged(&**disk, &shard.dir.join("wal"))
+            && !listed(&**disk, &path)?
+        {
+            wrong.push(manifest_is_missing(path, purged));
+        }
+    }
+    Ok(wrong)
+}
+
+fn shard_is_missing(data_dir: &Path, shard: ShardId) -> Wrong {
+    let what = "the shard is missing: by the metadata, or by DIR/replicas, this node holds it";
+    (data_dir.join("shards").join(shard.to_string()), what.to_owned())
+}
+
+fn manifest_is_missing(path: PathBuf, purged: u64) -> Wrong {
+    (path, format!("it is missing: the rows of the log's entries up to {purged} are in the files that it named, and no more in the log"))
 }
 
 /// The databases and tables as a node left them in its directory: for people who look at its files. Changes nothing.
@@ -133,12 +160,7 @@ impl Held {
         let Some(purged) = purged(disk, &log) else { return Ok(()) };
         let path = data.join(manifest::FILE);
         match &self.manifest {
-            None if !self.manifest_is_there => {
-                let what = format!(
-                    "it is missing: the rows of the log's entries up to {purged} are in the files that it named, and no more in the log"
-                );
-                wrong.push((path, what));
-            }
+            None if !self.manifest_is_there => wrong.push(manifest_is_missing(path, purged)),
             Some(manifest) if manifest.flushed.is_none_or(|(_, flushed)| flushed.0 < purged) => {
                 let upto = manifest.flushed.map_or("nothing".to_owned(), |(_, flushed)| format!("entries up to {flushed}"));
                 wrong.push((path, format!("it is too old: it names the files of {upto}, but the log begins after entry {purged}")));

@@ -90,7 +90,7 @@ mod turns;
 mod upkeep;
 mod watchdog;
 
-pub use check::{catalog_of, check_data_dir};
+pub use check::{catalog_of, check_data_dir, unlisted_shards};
 pub use databases::Agreed;
 pub use error::Error;
 pub use metadata::{RecoveredMetadata, recover_stopped};

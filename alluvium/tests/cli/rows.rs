@@ -329,6 +329,42 @@ fn commands_print_csv_into_a_pipe_and_any_other_format_when_asked() {
 }
 
 #[test]
+fn a_list_of_files_that_is_not_whole_says_so() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let node = RunningNode::start(dir.path(), &[]);
+    node.write("phone,device_id=a v=1.5 1\n");
+    node.ask(&["sql", "FLUSH"]).done();
+    node.terminate();
+    let inspect = |path: &std::path::Path| run(&["inspect", "manifest", path.to_str().expect("a plain name")]);
+    let number = inspect(dir.path()).done().lines().nth(1).and_then(|file| file.split(',').next()).expect("a file").to_owned();
+    let shard = dir.path().join("shards").join(number);
+    let (manifest, copy) = (shard.join("data").join("MANIFEST"), shard.join("data").join("copy"));
+    let mut bytes = std::fs::read(&manifest).expect("a manifest");
+    std::fs::write(&copy, &bytes).expect("a copy");
+    assert_eq!(inspect(&copy).done(), inspect(&manifest).done());
+
+    *bytes.last_mut().expect("it is not empty") ^= 1;
+    std::fs::write(&copy, &bytes).expect("a copy");
+    let damaged = inspect(&copy);
+    assert!(damaged.code == 1 && damaged.err.contains("copy"), "{damaged:#?}");
+
+    std::fs::remove_file(&manifest).expect("it is removed");
+    let without_manifest = inspect(dir.path());
+    assert!(without_manifest.code == 1 && without_manifest.err.contains("MANIFEST: it is missing"), "{without_manifest:#?}");
+    std::fs::remove_dir_all(&shard).expect("it is removed");
+    let without_shard = inspect(dir.path());
+    assert!(without_shard.code == 1 && without_shard.err.contains("the shard is missing"), "{without_shard:#?}");
+}
+
+#[test]
+fn a_query_may_begin_with_a_comment() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let node = RunningNode::start(dir.path(), &[]);
+    assert_eq!(node.ask(&["sql", "-- a = 1\nSELECT 1 AS a", "--format=json"]).done(), "[{\"a\":1}]\n");
+    assert_eq!(node.ask(&["sql", "--fromat"]).code, 2);
+}
+
+#[test]
 fn answers_of_several_statements_stand_on_lines_of_their_own() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let node = RunningNode::start(dir.path(), &[]);

@@ -7,11 +7,13 @@ use model::Catalog;
 use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
 use storage::disk::{Disk, RealDisk};
-use storage::manifest::{self, FileMeta};
+use storage::manifest::{self, FileMeta, Found, Manifest};
 
 use super::{PathArgs, time_text};
 use crate::commands::rows::Column::{Number, Text};
 use crate::commands::rows::{self, Columns, Format};
+use crate::commands::say;
+use crate::exit::Exit;
 
 const COLUMNS: Columns = Columns {
     shown: &[
@@ -38,8 +40,14 @@ const COLUMNS: Columns = Columns {
 };
 
 pub(super) fn run(args: &PathArgs) -> anyhow::Result<()> {
-    let dir = if args.path.is_file() { super::folder_of(&args.path) } else { &args.path };
-    let found = manifest::find(&RealDisk, dir)?;
+    let (dir, found) = if args.path.is_file() {
+        // A copy may have any name.
+        let (dir, bytes) =
+            (super::folder_of(&args.path), RealDisk.read(&args.path).map_err(|e| storage::Error::io("read", &args.path, e))?);
+        (dir, vec![Found { dir: dir.to_owned(), manifest: Manifest::decode(&args.path, &bytes) }])
+    } else {
+        (args.path.as_path(), manifest::find(&RealDisk, &args.path)?)
+    };
     // A shard has a manifest from its first flush on.
     let is_data_dir = dir.join("shards").is_dir() || dir.join("identity").is_file();
     anyhow::ensure!(
@@ -58,7 +66,18 @@ pub(super) fn run(args: &PathArgs) -> anyhow::Result<()> {
         let live = manifest.files.values().filter(|file| !catalog.has_forgotten(file.table));
         rows.extend(live.map(|file| row(&shard.dir, number, file, &catalog)));
     }
-    rows::print(&mut std::io::stdout().lock(), Format::or_usual(args.format), &COLUMNS, &rows)
+    let unlisted = if is_data_dir && !args.path.is_file() { cluster::unlisted_shards(&disk, dir)? } else { Vec::new() };
+    // Damage counts for more than a reader that has gone away.
+    let printed = rows::print(&mut std::io::stdout().lock(), Format::or_usual(args.format), &COLUMNS, &rows);
+    for (path, what) in &unlisted {
+        say(std::io::stderr(), &format!("damaged  {}: {what}", path.display()))?;
+    }
+    match unlisted.len() {
+        0 => printed,
+        _ => {
+            Err(Exit::Failed(format!("files are missing from this list: stop the node and run 'alluvium doctor {}'", dir.display())).into())
+        }
+    }
 }
 
 fn row(dir: &Path, shard: Option<u32>, file: &FileMeta, catalog: &Catalog) -> Value {
