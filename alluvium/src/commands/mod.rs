@@ -81,6 +81,7 @@ enum Command {
 pub fn run(mut argv: Vec<OsString>) -> ExitCode {
     forget_empty_no_color();
     move_common_flags_behind_the_command(&mut argv);
+    take_no_comment_for_a_flag(&mut argv);
     if serves_by_default(argv.get(1).map(OsString::as_os_str)) {
         argv.insert(1.min(argv.len()), "serve".into());
     }
@@ -179,6 +180,20 @@ fn move_common_flags_behind_the_command(argv: &mut [OsString]) {
     }
     if let Some(words) = argv.get_mut(1..command_end) {
         words.rotate_left(flags_end - 1);
+    }
+}
+
+/// A query may begin with a comment, as in `alluvium sql "$(cat report.sql)"`: a space before it tells it from a flag.
+fn take_no_comment_for_a_flag(argv: &mut [OsString]) {
+    if argv.get(1).is_none_or(|command| command != "sql") {
+        return;
+    }
+    for word in argv {
+        let Some(text) = word.to_str().filter(|text| text.starts_with("--") && text.contains('\n')) else { continue };
+        // The value of `--token=…` may end with a line's end.
+        if text.split('=').next().is_some_and(|name| name.contains(char::is_whitespace)) {
+            *word = format!(" {text}").into();
+        }
     }
 }
 
