@@ -258,7 +258,10 @@ fn tokens_are_made_listed_revoked_and_reset_at_the_command_line() {
     assert!(refused.code == 1 && refused.err.contains("access token"), "{refused:#?}");
     assert_eq!(node.ask(&["sql", "SELECT 1 AS one", "--token", secret]).done(), "one\n1\n");
     token(&node, &["create", "gate", "--can", "write", "--db", "home", "--token", secret]).done();
+    let mut by_variable = program::alluvium(&["token", "create", "meter", "--can", "write", "--token", secret, "--url", &node.url]);
+    assert!(by_variable.env("ALLUVIUM_DB", "cellar").output().expect("the program starts").status.success());
     let list = token(&node, &["list", "--token", secret]).done();
+    assert!(list.contains("\nmeter,write,cellar,20"), "{list}");
     assert!(list.starts_with("name,permissions,database,created\ngate,write,home,20"), "{list}");
     token(&node, &["revoke", "gate", "--token", secret]).done();
     let last = token(&node, &["revoke", "root", "--token", secret]);
@@ -269,7 +272,9 @@ fn tokens_are_made_listed_revoked_and_reset_at_the_command_line() {
     let nameless = run(&["token", "reset", "--name", "", "--data-dir", dir.path().to_str().expect("a plain name")]);
     assert_eq!(nameless.code, 2, "{nameless:#?}");
     let reset = |name: &str| run(&["token", "reset", "--name", name, "--data-dir", dir.path().to_str().expect("a plain name")]);
-    let first = reset("spare");
+    let settings = dir.path().join("settings.toml");
+    std::fs::write(&settings, format!("data_dir = '{}'", dir.path().display())).expect("a file");
+    let first = run(&["token", "reset", "--name", "spare", "--config", settings.to_str().expect("a plain name")]);
     assert!(first.code == 0 && !first.err.contains("replaces"), "{first:#?}");
     let second = reset("root");
     assert!(second.err.contains("this replaces the reset of spare at 20"), "{second:#?}");

@@ -16,6 +16,7 @@ use serde::Deserialize;
 use super::rows::Column::Text;
 use super::rows::{self, Columns, Format};
 use crate::client::{Client, ServerArgs, secret, whole};
+use crate::config;
 use crate::exit::Exit;
 use crate::print::printable;
 use crate::tokens;
@@ -59,7 +60,7 @@ struct CreateArgs {
     can: Vec<Permission>,
 
     /// The only database that it may do that with [default: all]
-    #[arg(long = "db", value_name = "NAME")]
+    #[arg(long = "db", env = "ALLUVIUM_DB", value_name = "NAME")]
     database: Option<String>,
 
     #[command(flatten)]
@@ -90,9 +91,13 @@ struct RevokeArgs {
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  alluvium token reset --data-dir ./alluvium-data")]
 struct ResetArgs {
-    /// The data directory of a node that is not running
-    #[arg(long, env = "ALLUVIUM_DATA_DIR", value_name = "DIR", default_value = "./alluvium-data")]
-    data_dir: PathBuf,
+    /// The data directory of a node that is not running [default: the one that 'alluvium serve' takes]
+    #[arg(long, env = "ALLUVIUM_DATA_DIR", value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+
+    /// File of settings that names it [default: ./alluvium.toml, then /etc/alluvium/alluvium.toml, where they exist]
+    #[arg(long, env = "ALLUVIUM_CONFIG", value_name = "FILE")]
+    config: Option<PathBuf>,
 
     /// What the token is called; one of this name is replaced
     #[arg(long, value_name = "NAME", default_value = "admin", value_parser = token_name)]
@@ -207,7 +212,10 @@ fn token_name(text: &str) -> Result<String, String> {
 }
 
 fn reset(args: &ResetArgs) -> anyhow::Result<()> {
-    let dir = &args.data_dir;
+    let dir = &match &args.data_dir {
+        Some(dir) => dir.clone(),
+        None => config::without_flags(args.config.as_deref())?.settings.data_dir,
+    };
     let _stopped = super::take_stopped(dir)?;
     // A file that cannot be read would keep the node from starting: it is replaced all the same.
     let replaced = tokens::reset_left(dir).ok().flatten();

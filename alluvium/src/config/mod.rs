@@ -108,6 +108,11 @@ pub fn load(command: &Command, argv: &[OsString], under: &[&str], file: Option<&
     join(command, argv, under, file_or_usual(file))
 }
 
+/// Joins environment, file and defaults: for a command that acts on the node which `serve` would start here.
+pub fn without_flags(file: Option<&Path>) -> Result<Loaded, Exit> {
+    join(&settings_alone(), &["settings".into()], &[], file_or_usual(file))
+}
+
 /// The file's settings and the defaults, to see what is wrong with the file: the environment would hide a wrong value, or add one.
 pub fn check(file: Option<&Path>) -> Result<Loaded, Exit> {
     join(&without_variables(settings_alone()), &["settings".into()], &[], file_or_usual(file))
