@@ -4,12 +4,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use datafusion::arrow::array::{
     Array, ArrayRef, BooleanArray, Date32Array, Float64Array, Int64Array, ListArray, NullArray, StringViewArray, StructArray,
-    TimestampMillisecondArray, TimestampNanosecondArray, UInt64Array,
+    TimestampMillisecondArray, TimestampNanosecondArray, TimestampSecondArray, UInt64Array,
 };
 use datafusion::arrow::compute::concat_batches;
 use datafusion::arrow::datatypes::{DataType, Field, Int64Type, Schema};
 use datafusion::arrow::ipc::reader::StreamReader;
-use parquet::arrow::arrow_reader::ParquetRecordBatchReaderBuilder;
+use datafusion::common::utils::SingleRowListArrayBuilder;
+use parquet::arrow::arrow_reader::{ArrowReaderOptions, ParquetRecordBatchReaderBuilder};
 
 use super::*;
 
@@ -102,6 +103,18 @@ fn arrow_and_parquet_give_the_rows_back() {
     let file = Bytes::from(encoded(Format::Parquet, &halves));
     let read: Vec<RecordBatch> = ParquetRecordBatchReaderBuilder::try_new(file).unwrap().build().unwrap().map(|b| b.unwrap()).collect();
     assert_eq!(concat_batches(&batch().schema(), &read).unwrap(), batch());
+}
+
+#[test]
+fn times_in_seconds_are_times_for_any_reader_of_parquet() {
+    let times: ArrayRef = Arc::new(TimestampSecondArray::from(vec![1_700_000_000]));
+    let listed = SingleRowListArrayBuilder::new(times.clone()).build_list_array();
+    let batch = RecordBatch::try_from_iter([("time", times), ("times", Arc::new(listed) as _)]).unwrap();
+    let file = Bytes::from(Format::Parquet.write(&batch.schema(), &[batch]).unwrap());
+    let as_others = ArrowReaderOptions::new().with_skip_arrow_metadata(true);
+    let read = ParquetRecordBatchReaderBuilder::try_new_with_options(file, as_others).unwrap().build().unwrap().next().unwrap().unwrap();
+    let json = String::from_utf8(Format::Json.write(&read.schema(), &[read]).unwrap()).unwrap();
+    assert_eq!(json, r#"[{"time":"2023-11-14T22:13:20Z","times":["2023-11-14T22:13:20Z"]}]"#);
 }
 
 #[test]
