@@ -2,11 +2,11 @@
 //!
 //! | file | what is corrected |
 //! |---|---|
-//! | `using`, `natural`, `named_casts`, `same_names` | names that it would take for the wrong column, or for one of two |
+//! | `using`, `natural`, `named_casts`, `same_names`, `aliases` | names that it would take for the wrong column, or for one of two |
 //! | `ignored`, `windows` | clauses that it would read over |
 //! | `not_in`, `lists`, `forget` | what it would conclude wrongly where there is NULL: `NOT IN`, `ANY`, lists with columns, two lists for one value; outer joins, ROLLUP |
 //! | `zones`, `short_times`, `far_times`, `years`, `spans` | times: with a zone, in short, far away; how long a span is |
-//! | `opaque`, `finer_merges`, `false_orders`, `ranks` | rows that it would take to be in an order that they are not in |
+//! | `opaque`, `finer_merges`, `false_orders`, `ranks` | rows that it would take to be in an order that they are not in; their numbers, which it gives no sign |
 //! | `false_keys` | columns that it would take for a key of rows that `unnest` or a join has repeated |
 //! | `row_of_nothing` | the row that an aggregate has of no rows, in a subquery of each row |
 //! | `first_rows` | `LIMIT` in such a subquery, which it refuses |
@@ -15,7 +15,9 @@
 //! | `window_limits` | rows that a `LIMIT` would keep from a window |
 //! | `skipped`, `zeros`, `patterns`, `sides` | rows that `OFFSET`, `IN`, `~` and `5 = x` would miss |
 //! | `whole_numbers`, `whole_sums`, `span_sums`, `distinct_sums` | `+`, `-`, `*` and `sum` of integers, `sum` and `avg` of spans, which never wrap |
-//! | `decimals`, `one_nan`, `extremes`, `moving_sums`, `moving_moments` | floats: beside decimals, NaN, the greatest of a group, sums and variances over a frame that moves |
+//! | `decimals`, `one_nan`, `extremes` | floats: beside decimals, NaN, the greatest of a group |
+//! | `moving` | what has left a frame and still counts; functions that it does not have for a frame that moves |
+//! | `moments`, `exact_percentiles`, `logarithms` | digits that it loses of variances, correlations and trends, of `percentile_cont` and `log` |
 //! | `struct_extremes` | the least and the greatest of structs with a field that is NULL |
 //! | `ordered_once`, `other_rows`, `null_keys` | an order that says a thing twice; `lead` and `lag` with `IGNORE NULLS`; `RANGE` where the order is NULL |
 //! | `computed_keys` | an order by what it cannot reason about, which it refuses |
@@ -32,7 +34,7 @@ pub(crate) mod forget;
 pub(crate) mod ignored;
 pub(crate) mod kept_texts;
 pub(crate) mod may_fail;
-pub(crate) mod moving_moments;
+pub(crate) mod moving;
 pub(crate) mod named_casts;
 pub(crate) mod natural;
 pub(crate) mod not_in;
@@ -51,7 +53,7 @@ mod finer_merges;
 mod keys_once;
 mod lists;
 mod lossy_casts;
-mod moving_sums;
+mod moments;
 mod null_keys;
 mod one_nan;
 mod opaque;
@@ -77,6 +79,7 @@ mod zones;
 
 use std::sync::Arc;
 
+use datafusion::arrow::array::{Array, BooleanArray};
 use datafusion::execution::session_state::SessionState;
 use datafusion::logical_expr::expr::{Between, InList};
 use datafusion::logical_expr::{BinaryExpr, Expr, Operator};
@@ -93,6 +96,7 @@ pub(crate) fn register(session: &mut SessionState) {
     one_nan::register(session);
     whole_sums::register(session);
     extremes::register(session);
+    moments::register(session);
     distinct_texts::register(session);
     other_rows::register(session);
     ranks::register(session);
@@ -160,6 +164,11 @@ fn compared(part: &mut Expr) -> Vec<&mut Expr> {
         Expr::InList(InList { expr, list, .. }) => std::iter::once(expr.as_mut()).chain(list).collect(),
         _ => Vec::new(),
     }
+}
+
+/// Whether a row passes the FILTER of an aggregate.
+fn counts(filter: Option<&BooleanArray>, row: usize) -> bool {
+    filter.is_none_or(|filter| filter.is_valid(row) && filter.value(row))
 }
 
 /// The call of a function with these values, as a statement writes it.

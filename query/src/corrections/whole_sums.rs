@@ -25,14 +25,13 @@ use datafusion::logical_expr::{
 };
 
 use super::distinct_sums::DistinctSum;
-use super::moving_sums::Moving;
 use super::span_sums::SpanSum;
 
 const WIDE: DataType = DataType::Decimal128(DECIMAL128_MAX_PRECISION, 0);
 /// The digits of the largest decimal of 128 bits.
 const NINES: u128 = 10u128.pow(DECIMAL128_MAX_PRECISION as u32) - 1;
 
-/// Puts it in the place of DataFusion's, and `avg`, which has the same trouble with floats.
+/// Puts it in the place of DataFusion's, and `avg`, which has the same trouble with spans of time.
 pub(crate) fn register(session: &mut SessionState) {
     for name in ["sum", "avg"] {
         let inner = session.udaf(name).expect("DataFusion has sums");
@@ -117,9 +116,6 @@ impl AggregateUDFImpl for Sum {
                 kind @ (DataType::Int64 | DataType::Duration(_)) if self.name() == "sum" => Ok(Box::new(DistinctSum::new(kind))),
                 _ => self.inner.create_sliding_accumulator(args),
             };
-        }
-        if *args.return_field.data_type() == DataType::Float64 {
-            return Ok(Box::new(Moving::new(self.name() == "avg")));
         }
         self.made(&args, |args| self.inner.create_sliding_accumulator(args))
             .map(|made| made.map_or_else(|inner| inner, |sum| Box::new(sum) as _))

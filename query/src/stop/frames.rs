@@ -18,7 +18,7 @@ use datafusion::logical_expr::{
 };
 
 use super::{Stop, hand_on};
-use crate::corrections::moving_moments::MovingMoments;
+use crate::corrections::moving;
 use crate::error::Error;
 
 /// The plan, once it is optimised, with such aggregates in all its windows. These are never sent to another node.
@@ -103,8 +103,8 @@ impl AggregateUDFImpl for CheckedAggregate {
     }
 
     fn create_sliding_accumulator(&self, args: AccumulatorArgs<'_>) -> Result<Box<dyn Accumulator>> {
-        Ok(self.checked(match MovingMoments::named(self.name()).filter(|_| !args.is_distinct) {
-            Some(moments) => Box::new(moments),
+        Ok(self.checked(match moving::accumulator(self.name(), &args) {
+            Some(ours) => ours,
             None => self.function.inner().create_sliding_accumulator(args)?,
         }))
     }

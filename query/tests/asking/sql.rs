@@ -168,6 +168,11 @@ async fn answers_are_those_of_sql_where_datafusion_has_others() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn windows_and_aggregates_have_their_rows_and_their_digits() {
+    answers("windows.slt", &FIRST_AND_LAST).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn system_tables_describe_what_is_there() {
     answers("system.slt", &FIRST_AND_LAST).await;
 }
