@@ -46,12 +46,14 @@ mod computed_keys;
 mod decimals;
 mod distinct_sums;
 mod distinct_texts;
+mod exact_percentiles;
 mod extremes;
 mod false_orders;
 mod far_times;
 mod finer_merges;
 mod keys_once;
 mod lists;
+mod logarithms;
 mod lossy_casts;
 mod moments;
 mod null_keys;
@@ -97,6 +99,7 @@ pub(crate) fn register(session: &mut SessionState) {
     whole_sums::register(session);
     extremes::register(session);
     moments::register(session);
+    exact_percentiles::register(session);
     distinct_texts::register(session);
     other_rows::register(session);
     ranks::register(session);
@@ -109,6 +112,7 @@ pub(crate) fn analyzer_rules() -> Vec<Arc<dyn AnalyzerRule + Send + Sync>> {
         Arc::new(decimals::DecimalsAsFloats),
         Arc::new(ordered_once::OrderedOnce),
         Arc::new(patterns::Patterns),
+        Arc::new(logarithms::Logarithms),
     ];
     rules.extend(Analyzer::new().rules);
     rules.push(Arc::new(false_keys::FalseKeys));
