@@ -60,6 +60,13 @@ impl Visitor for Clauses<'_> {
                 select.group_by.span(),
             );
         }
+        // It would be read over on other nodes, whose plan has no place for a set without columns (datafusion-physical-plan 55.2).
+        if let GroupByExpr::Expressions(keys, _) = &select.group_by
+            && !keys.is_empty()
+            && keys.iter().all(|key| matches!(key, Expr::GroupingSets(sets) if sets.iter().all(Vec::is_empty)))
+        {
+            return refuse("GROUPING SETS has no column: for the total alone leave GROUP BY out".to_owned(), select.span());
+        }
         if select.flavor == SelectFlavor::FromFirstNoSelect {
             return refuse("FROM without SELECT is not there: SELECT * FROM is".to_owned(), select.span());
         }
@@ -123,6 +130,9 @@ impl Visitor for Clauses<'_> {
         if call.parameters != FunctionArguments::None {
             return refuse(format!("{name}(…)(…) is not there: all arguments belong into one pair of parentheses"), name.span());
         }
+        if is_of_distinct_pairs(call) {
+            return refuse(format!("{name}(DISTINCT …) is not there: ask it of a subquery with SELECT DISTINCT"), name.span());
+        }
         match of_many_rows(call) {
             Some(clause) if self.gives_a_value_a_row(call) => {
                 refuse(format!("{name} gives a value for each row: {clause} is for functions of many rows"), name.span())
@@ -143,6 +153,13 @@ impl Clauses<'_> {
         let name = if name.quote_style.is_some() { name.value.clone() } else { name.value.to_ascii_lowercase() };
         self.session.scalar_functions().contains_key(&name) || self.session.higher_order_functions().contains_key(&name)
     }
+}
+
+/// Whether it is a correlation or a trend of distinct rows.
+fn is_of_distinct_pairs(call: &Function) -> bool {
+    let is_distinct = matches!(&call.args, FunctionArguments::List(list) if list.duplicate_treatment == Some(DuplicateTreatment::Distinct));
+    let name = call.name.0.last().and_then(|name| name.as_ident()).filter(|_| is_distinct).map(|name| name.value.to_lowercase());
+    name.is_some_and(|name| ["corr", "covar", "regr_"].iter().any(|begin| name.starts_with(begin)))
 }
 
 /// What a call says that has a meaning for aggregates and window functions only.

@@ -18,6 +18,7 @@
 //! | `decimals`, `one_nan`, `extremes` | floats: beside decimals, NaN, the greatest of a group |
 //! | `moving` | what has left a frame and still counts; functions that it does not have for a frame that moves |
 //! | `moments`, `exact_percentiles`, `logarithms` | digits that it loses of variances, correlations and trends, of `percentile_cont` and `log` |
+//! | `distinct_ways` | `bit_xor`, `array_agg` and `string_agg` with `DISTINCT` |
 //! | `struct_extremes` | the least and the greatest of structs with a field that is NULL |
 //! | `ordered_once`, `other_rows`, `null_keys` | an order that says a thing twice; `lead` and `lag` with `IGNORE NULLS`; `RANGE` where the order is NULL |
 //! | `computed_keys` | an order by what it cannot reason about, which it refuses |
@@ -46,6 +47,7 @@ mod computed_keys;
 mod decimals;
 mod distinct_sums;
 mod distinct_texts;
+mod distinct_ways;
 mod exact_percentiles;
 mod extremes;
 mod false_orders;
@@ -98,6 +100,7 @@ pub(crate) fn register(session: &mut SessionState) {
     one_nan::register(session);
     whole_sums::register(session);
     extremes::register(session);
+    distinct_ways::register(session);
     moments::register(session);
     exact_percentiles::register(session);
     distinct_texts::register(session);
