@@ -19,6 +19,7 @@
 //! | `moving` | what has left a frame and still counts; functions that it does not have for a frame that moves |
 //! | `moments`, `exact_percentiles`, `logarithms` | digits that it loses of variances, correlations and trends, of `percentile_cont` and `log` |
 //! | `distinct_ways` | `bit_xor`, `array_agg` and `string_agg` with `DISTINCT` |
+//! | `ranges` | `RANGE` by a number without a unit, or over what it cannot count with |
 //! | `struct_extremes` | the least and the greatest of structs with a field that is NULL |
 //! | `ordered_once`, `other_rows`, `null_keys` | an order that says a thing twice; `lead` and `lag` with `IGNORE NULLS`; `RANGE` where the order is NULL |
 //! | `computed_keys` | an order by what it cannot reason about, which it refuses |
@@ -65,6 +66,7 @@ mod ordered_once;
 mod other_rows;
 mod patterns;
 mod plans;
+mod ranges;
 mod ranks;
 mod row_of_nothing;
 mod same_names;
@@ -115,6 +117,7 @@ pub(crate) fn analyzer_rules() -> Vec<Arc<dyn AnalyzerRule + Send + Sync>> {
         Arc::new(decimals::DecimalsAsFloats),
         Arc::new(ordered_once::OrderedOnce),
         Arc::new(patterns::Patterns),
+        Arc::new(ranges::Ranges),
         Arc::new(logarithms::Logarithms),
     ];
     rules.extend(Analyzer::new().rules);

@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::ops::ControlFlow;
 
 use datafusion::sql::sqlparser::ast::{
-    Expr, NamedWindowDefinition, NamedWindowExpr, Query, Select, SetExpr, Statement, VisitMut, VisitorMut, WindowFrameBound,
+    Expr, NamedWindowDefinition, NamedWindowExpr, Query, Select, SetExpr, Statement, Value, VisitMut, VisitorMut, WindowFrameBound,
     WindowFrameUnits, WindowSpec, WindowType, visit_expressions,
 };
 
@@ -64,7 +64,7 @@ impl VisitorMut for Windows {
             && let Some(named) = self.named.last()
             && let Some(window) = call.over.take()
         {
-            match written_out(window, named, &mut self.written_bytes).and_then(within_reach) {
+            match written_out(window, named, &mut self.written_bytes).map(with_quoted_intervals).and_then(within_reach) {
                 Ok(window) => call.over = Some(WindowType::WindowSpec(window)),
                 Err(e) => return ControlFlow::Break(e),
             }
@@ -133,6 +133,20 @@ fn written_out(window: WindowType, named: &Named, written_bytes: &mut usize) -> 
         return Ok(window);
     };
     Err(Error::sql_at(format!("a window that begins with {name} {why}"), name.span.start))
+}
+
+/// `INTERVAL 1 DAY` is known everywhere but in a frame, where it has to be `INTERVAL '1' DAY`.
+fn with_quoted_intervals(mut window: WindowSpec) -> WindowSpec {
+    for bound in window.window_frame.iter_mut().flat_map(|frame| std::iter::once(&mut frame.start_bound).chain(&mut frame.end_bound)) {
+        if let WindowFrameBound::Preceding(Some(far)) | WindowFrameBound::Following(Some(far)) = bound
+            && let Expr::Interval(interval) = far.as_mut()
+            && let Expr::Value(written) = interval.value.as_mut()
+            && let Value::Number(number, _) = &mut written.value
+        {
+            written.value = Value::SingleQuotedString(std::mem::take(number));
+        }
+    }
+    window
 }
 
 /// Refuses a frame of so many rows or groups that DataFusion, counting them, would go on from the other end.
