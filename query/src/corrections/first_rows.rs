@@ -185,7 +185,8 @@ impl FirstRows<'_> {
             number.partition_by(self.keys.clone()).order_by(order.to_vec()).window_frame(WindowFrame::new(None)).build()?.alias(PLACE);
         let place = || Expr::Column(Column::from_name(PLACE));
         let last = self.fetch.map_or(u64::MAX, |rows| rows.saturating_add(self.skip));
-        let is_kept = place().gt(lit(self.skip)).and(place().lt_eq(lit(last)));
+        let [skip, last] = [self.skip, last].map(|rows| lit(i64::try_from(rows).unwrap_or(i64::MAX)));
+        let is_kept = place().gt(skip).and(place().lt_eq(last));
         LogicalPlanBuilder::from(rows).window([number])?.filter(is_kept)?.project(columns)?.build()
     }
 }
