@@ -3,6 +3,9 @@
 //! `now() - max(time) > INTERVAL '1 day'`: DataFusion compares intervals by their months, then days, then the rest, and 48 hours are less than
 //! a day. Here the longer one is larger; a month has 30 days and a day 24 hours, as in PostgreSQL.
 //!
+//! `least(time - lag(time) OVER w, INTERVAL '1 day')`: of a span and an interval DataFusion makes an interval, which `least`, `max` and ORDER BY compare
+//! in that way. Here the days of an interval that is written out beside a span become hours, as the span has them.
+//!
 //! `extract(epoch FROM a - b)`: the seconds of a span, however long. DataFusion's `date_part` counts them in 32 bits first and gives NULL
 //! beyond 68 years, which is what one stray point of 1970 makes of `max(time) - min(time)`. Its milliseconds and smaller parts lose the fraction beyond two
 //! seconds, and wrap around; here they are right, or an error where they do not fit.
@@ -15,8 +18,8 @@ use datafusion::arrow::datatypes::{
     DECIMAL128_MAX_PRECISION, DataType, IntervalMonthDayNano, IntervalMonthDayNanoType, IntervalUnit, TimeUnit,
 };
 use datafusion::common::config::ConfigOptions;
-use datafusion::common::tree_node::Transformed;
-use datafusion::common::{DFSchema, Result};
+use datafusion::common::tree_node::{Transformed, TreeNode};
+use datafusion::common::{DFSchema, Result, ScalarValue};
 use datafusion::execution::FunctionRegistry;
 use datafusion::execution::session_state::SessionState;
 use datafusion::functions::utils::make_scalar_function;
@@ -45,7 +48,9 @@ impl AnalyzerRule for LongSpans {
     }
 
     fn analyze(&self, plan: LogicalPlan, _config: &ConfigOptions) -> Result<LogicalPlan> {
-        all_changed_by_type(plan, |part, schema| seconds(part, schema).transform_data(|part| Ok(by_length(part, schema))))
+        all_changed_by_type(plan, |part, schema| {
+            seconds(part, schema).transform_data(|part| Ok(by_length(part, schema)))?.transform_data(|part| Ok(in_hours(part, schema)))
+        })
     }
 }
 
@@ -61,6 +66,44 @@ fn by_length(mut part: Expr, schema: &DFSchema) -> Transformed<Expr> {
         *interval = Expr::ScalarFunction(ScalarFunction::new_udf(length.clone(), vec![whole]));
     }
     Transformed::yes(part)
+}
+
+/// Where a span or an interval that is written out is chosen, gives that interval the form of a span.
+fn in_hours(mut part: Expr, schema: &DFSchema) -> Transformed<Expr> {
+    // A month that is only passed on stays one: it may be added to a time.
+    let (choices, with_months): (Vec<&mut Expr>, bool) = match &mut part {
+        Expr::ScalarFunction(ScalarFunction { func, args }) if ["least", "greatest"].contains(&func.name()) => {
+            (args.iter_mut().collect(), true)
+        }
+        Expr::ScalarFunction(ScalarFunction { func, args }) if ["coalesce", "nvl"].contains(&func.name()) => {
+            (args.iter_mut().collect(), false)
+        }
+        Expr::Case(case) => {
+            (case.when_then_expr.iter_mut().map(|(_, then)| then).chain(&mut case.else_expr).map(AsMut::as_mut).collect(), false)
+        }
+        _ => return Transformed::no(part),
+    };
+    let is_written = |choice: &Expr| matches!(choice.as_literal(), Some(ScalarValue::IntervalMonthDayNano(_)));
+    let was_a_span =
+        |within: &Expr| Ok(matches!(within, Expr::Cast(cast) if matches!(cast.expr.get_type(schema), Ok(DataType::Duration(_)))));
+    if !choices.iter().any(|choice| is_written(choice)) || !choices.iter().any(|choice| choice.exists(was_a_span).unwrap_or(false)) {
+        return Transformed::no(part);
+    }
+    for choice in choices {
+        if let Expr::Literal(ScalarValue::IntervalMonthDayNano(Some(interval)), _) = choice
+            && (with_months || interval.months == 0)
+            && let Ok(nanoseconds) = length(*interval).try_into()
+        {
+            *interval = IntervalMonthDayNano::new(0, 0, nanoseconds);
+        }
+    }
+    Transformed::yes(part)
+}
+
+/// In nanoseconds.
+fn length(interval: IntervalMonthDayNano) -> i128 {
+    let days = 30 * i128::from(interval.months) + i128::from(interval.days);
+    days * i128::from(Timestamp::DAY) + i128::from(interval.nanoseconds)
 }
 
 /// The nanoseconds of an interval.
@@ -89,11 +132,7 @@ impl ScalarUDFImpl for Length {
     }
 
     fn invoke_with_args(&self, args: ScalarFunctionArgs) -> Result<ColumnarValue> {
-        let length = |interval: IntervalMonthDayNano| {
-            let days = 30 * i128::from(interval.months) + i128::from(interval.days);
-            days * i128::from(Timestamp::DAY) + i128::from(interval.nanoseconds)
-        };
-        let lengths = move |intervals: &[ArrayRef]| -> Result<ArrayRef> {
+        let lengths = |intervals: &[ArrayRef]| -> Result<ArrayRef> {
             let lengths: Decimal128Array = intervals[0].as_primitive::<IntervalMonthDayNanoType>().unary(length);
             Ok(Arc::new(lengths.with_precision_and_scale(DECIMAL128_MAX_PRECISION, 0)?))
         };
