@@ -30,6 +30,7 @@
 //!
 //! What an option of DataFusion's can correct is in `session`.
 
+pub(crate) mod aliases;
 pub(crate) mod false_keys;
 pub(crate) mod first_rows;
 pub(crate) mod forget;

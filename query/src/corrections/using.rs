@@ -166,6 +166,21 @@ fn shared_by_all(tables: &[TableWithJoins]) -> Vec<(String, Expr)> {
     shared.into_iter().filter_map(|name| first.leave_out(&name).map(|full| (name, full))).collect()
 }
 
+/// What stands before the columns of a table in their full names; `None`: they have none, or not all the same.
+pub(super) fn name_of(table: &TableFactor) -> Option<ObjectName> {
+    match table {
+        TableFactor::Table { alias: Some(alias), .. }
+        | TableFactor::Derived { alias: Some(alias), .. }
+        | TableFactor::NestedJoin { alias: Some(alias), .. }
+        | TableFactor::UNNEST { alias: Some(alias), .. }
+        | TableFactor::Function { alias: Some(alias), .. } => Some(ObjectName::from(alias.name.clone())),
+        TableFactor::Table { name, args: None, .. } => Some(name.clone()),
+        // The name that DataFusion gives to the rows of a function.
+        TableFactor::Table { name, .. } => Some(ObjectName::from(Ident::new(format!("{name}()")))),
+        _ => None,
+    }
+}
+
 /// What `*` is over some tables.
 #[derive(Default)]
 struct Joined {
@@ -196,20 +211,10 @@ impl Joined {
     }
 
     fn table(table: &TableFactor) -> Result<Joined> {
-        let name = match table {
-            TableFactor::NestedJoin { table_with_joins, alias: None } => {
-                return Joined::from(std::slice::from_ref(table_with_joins.as_ref()));
-            }
-            TableFactor::Table { alias: Some(alias), .. }
-            | TableFactor::Derived { alias: Some(alias), .. }
-            | TableFactor::NestedJoin { alias: Some(alias), .. }
-            | TableFactor::UNNEST { alias: Some(alias), .. }
-            | TableFactor::Function { alias: Some(alias), .. } => Some(ObjectName::from(alias.name.clone())),
-            TableFactor::Table { name, args: None, .. } => Some(name.clone()),
-            // The name that DataFusion gives to the rows of a function.
-            TableFactor::Table { name, .. } => Some(ObjectName::from(Ident::new(format!("{name}()")))),
-            _ => None,
-        };
+        if let TableFactor::NestedJoin { table_with_joins, alias: None } = table {
+            return Joined::from(std::slice::from_ref(table_with_joins.as_ref()));
+        }
+        let name = name_of(table);
         Ok(Joined { is_known: name.is_some(), tables: name.into_iter().map(|name| (name, Vec::new())).collect(), ..Joined::default() })
     }
 

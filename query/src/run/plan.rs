@@ -20,7 +20,7 @@ use futures::future::try_join_all;
 
 use super::{Question, parameters};
 use crate::corrections::natural::PlainNames;
-use crate::corrections::{first_rows, ignored, named_casts, not_in, short_texts, using, windows};
+use crate::corrections::{aliases, first_rows, ignored, named_casts, not_in, short_texts, using, windows};
 use crate::dialect::Statements;
 use crate::distribute::placement::shards_of;
 use crate::distribute::{Course, gathered};
@@ -206,6 +206,7 @@ pub(crate) fn parse(session: &SessionState, sql: &str) -> Result<Statement> {
                 windows::write_out(asked)?;
                 crate::copies::check(asked)?;
                 using::write_out(asked)?;
+                aliases::write_out(asked, session);
             }
             Ok(statement)
         }
