@@ -40,8 +40,8 @@ pub(crate) const NODE_HEADER: &str = "alluvium-node";
 pub(crate) const TO_HEADER: &str = "alluvium-to";
 /// The format of what nodes say to each other.
 pub(crate) const FORMAT_HEADER: &str = "alluvium-format";
-/// 2: entries carry their trace. 3: a group's questions may be for one replica only.
-pub(crate) const PEER_FORMAT: &str = "3";
+/// 2: entries carry their trace. 3: a group's questions may be for one replica only. 4: variances and their like have other partial states.
+pub(crate) const PEER_FORMAT: &str = "4";
 /// What a node says to one that does not know its secret.
 pub(crate) const WRONG_SECRET: &str = "the cluster secret is missing or wrong (--cluster-secret-file)";
 
