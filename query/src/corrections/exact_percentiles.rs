@@ -115,7 +115,13 @@ impl Groups {
         let all = &mut self.values[group];
         let before = all.capacity();
         all.extend(values);
-        self.bytes += (all.capacity() - before) * size_of::<f64>();
+        // Whenever it has grown: so it has room for twice the distinct values, no more and no less.
+        if self.is_distinct && !self.moves && all.capacity() > before {
+            keep_each_once(all);
+            all.shrink_to(2 * all.len());
+            all.reserve_exact(all.len());
+        }
+        self.bytes = self.bytes + all.capacity() * size_of::<f64>() - before * size_of::<f64>();
     }
 
     fn take(&mut self, groups: EmitTo) -> Vec<Vec<f64>> {
@@ -125,11 +131,15 @@ impl Groups {
     }
 }
 
+fn keep_each_once(values: &mut Vec<f64>) {
+    values.sort_unstable_by(f64::total_cmp);
+    values.dedup_by(|a, b| a == b || a.total_cmp(b).is_eq());
+}
+
 /// What lies on the straight line between the two nearest values. Leaves them in another order.
 fn percentile(values: &mut Vec<f64>, share: f64, is_distinct: bool) -> Option<f64> {
     if is_distinct {
-        values.sort_unstable_by(f64::total_cmp);
-        values.dedup_by(|a, b| a == b || a.total_cmp(b).is_eq());
+        keep_each_once(values);
     }
     let place = share * values.len().checked_sub(1)? as f64;
     let (_, &mut lower, above) = values.select_nth_unstable_by(place as usize, f64::total_cmp);
@@ -224,5 +234,19 @@ impl Accumulator for Groups {
 
     fn size(&self) -> usize {
         size_of::<Groups>() + GroupsAccumulator::size(self)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn values_that_come_again_take_no_room() {
+        let mut groups =
+            Groups { share: 0.5, is_distinct: true, kind: DataType::Float64, values: vec![Vec::new()], bytes: 0, moves: false };
+        (0..100_000).for_each(|n| groups.add(0, [f64::from(n % 10)]));
+        assert!(groups.bytes <= 20 * size_of::<f64>(), "{}", groups.bytes);
+        assert_eq!(Accumulator::evaluate(&mut groups).unwrap(), ScalarValue::from(4.5));
     }
 }
