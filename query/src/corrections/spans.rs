@@ -1,10 +1,7 @@
 //! How long a span of time is.
 //!
 //! `now() - max(time) > INTERVAL '1 day'`: DataFusion compares intervals by their months, then days, then the rest, and 48 hours are less than
-//! a day. Here the longer one is larger; a month has 30 days and a day 24 hours, as in PostgreSQL.
-//!
-//! `least(time - lag(time) OVER w, INTERVAL '1 day')`: of a span and an interval DataFusion makes an interval, which `least`, `max` and ORDER BY compare
-//! in that way. Here the days of an interval that is written out beside a span become hours, as the span has them.
+//! a day. Here the longer one is larger; a month has 30 days and a day 24 hours, as in PostgreSQL. So it is in `least` and `greatest`.
 //!
 //! `extract(epoch FROM a - b)`: the seconds of a span, however long. DataFusion's `date_part` counts them in 32 bits first and gives NULL
 //! beyond 68 years, which is what one stray point of 1970 makes of `max(time) - min(time)`. Its milliseconds and smaller parts lose the fraction beyond two
@@ -12,14 +9,14 @@
 
 use std::sync::Arc;
 
-use datafusion::arrow::array::{ArrayRef, AsArray, Decimal128Array};
+use datafusion::arrow::array::{Array, ArrayRef, AsArray, Decimal128Array, IntervalMonthDayNanoArray};
 use datafusion::arrow::compute::kernels::cast_utils::IntervalUnit as Unit;
 use datafusion::arrow::datatypes::{
     DECIMAL128_MAX_PRECISION, DataType, IntervalMonthDayNano, IntervalMonthDayNanoType, IntervalUnit, TimeUnit,
 };
 use datafusion::common::config::ConfigOptions;
-use datafusion::common::tree_node::{Transformed, TreeNode};
-use datafusion::common::{DFSchema, Result, ScalarValue};
+use datafusion::common::tree_node::Transformed;
+use datafusion::common::{DFSchema, Result};
 use datafusion::execution::FunctionRegistry;
 use datafusion::execution::session_state::SessionState;
 use datafusion::functions::utils::make_scalar_function;
@@ -33,9 +30,13 @@ use model::Timestamp;
 use super::compared;
 use crate::expressions::all_changed_by_type;
 
-/// Gives a session the function; the rule comes with [`LongSpans`].
+const INTERVAL: DataType = DataType::Interval(IntervalUnit::MonthDayNano);
+
+/// Gives a session the functions; the rule comes with [`LongSpans`].
 pub(crate) fn register(session: &mut SessionState) {
-    session.register_udf(Arc::new(ScalarUDF::new_from_impl(Length::new()))).expect("a session takes functions");
+    for function in [Arc::new(ScalarUDF::new_from_impl(Length::new())), Chosen::function(false), Chosen::function(true)] {
+        session.register_udf(function).expect("a session takes functions");
+    }
 }
 
 /// The rule; for plans whose types are agreed on.
@@ -49,7 +50,9 @@ impl AnalyzerRule for LongSpans {
 
     fn analyze(&self, plan: LogicalPlan, _config: &ConfigOptions) -> Result<LogicalPlan> {
         all_changed_by_type(plan, |part, schema| {
-            seconds(part, schema).transform_data(|part| Ok(by_length(part, schema)))?.transform_data(|part| Ok(in_hours(part, schema)))
+            seconds(part, schema)
+                .transform_data(|part| Ok(by_length(part, schema)))?
+                .transform_data(|part| Ok(chosen_by_length(part, schema)))
         })
     }
 }
@@ -62,42 +65,58 @@ fn by_length(mut part: Expr, schema: &DFSchema) -> Transformed<Expr> {
     }
     let length = Arc::new(ScalarUDF::new_from_impl(Length::new()));
     for interval in compared {
-        let whole = cast(std::mem::take(interval), DataType::Interval(IntervalUnit::MonthDayNano));
+        let whole = cast(std::mem::take(interval), INTERVAL);
         *interval = Expr::ScalarFunction(ScalarFunction::new_udf(length.clone(), vec![whole]));
     }
     Transformed::yes(part)
 }
 
-/// Where a span or an interval that is written out is chosen, gives that interval the form of a span.
-fn in_hours(mut part: Expr, schema: &DFSchema) -> Transformed<Expr> {
-    // A month that is only passed on stays one: it may be added to a time.
-    let (choices, with_months): (Vec<&mut Expr>, bool) = match &mut part {
-        Expr::ScalarFunction(ScalarFunction { func, args }) if ["least", "greatest"].contains(&func.name()) => {
-            (args.iter_mut().collect(), true)
-        }
-        Expr::ScalarFunction(ScalarFunction { func, args }) if ["coalesce", "nvl"].contains(&func.name()) => {
-            (args.iter_mut().collect(), false)
-        }
-        Expr::Case(case) => {
-            (case.when_then_expr.iter_mut().map(|(_, then)| then).chain(&mut case.else_expr).map(AsMut::as_mut).collect(), false)
-        }
-        _ => return Transformed::no(part),
-    };
-    let is_written = |choice: &Expr| matches!(choice.as_literal(), Some(ScalarValue::IntervalMonthDayNano(_)));
-    let was_a_span =
-        |within: &Expr| Ok(matches!(within, Expr::Cast(cast) if matches!(cast.expr.get_type(schema), Ok(DataType::Duration(_)))));
-    if !choices.iter().any(|choice| is_written(choice)) || !choices.iter().any(|choice| choice.exists(was_a_span).unwrap_or(false)) {
+/// `least` and `greatest` of intervals go by their lengths.
+fn chosen_by_length(mut part: Expr, schema: &DFSchema) -> Transformed<Expr> {
+    let Expr::ScalarFunction(ScalarFunction { func, args }) = &mut part else { return Transformed::no(part) };
+    let is_interval = |choice: &Expr| matches!(choice.get_type(schema), Ok(INTERVAL));
+    if !["least", "greatest"].contains(&func.name()) || !args.iter().all(is_interval) {
         return Transformed::no(part);
     }
-    for choice in choices {
-        if let Expr::Literal(ScalarValue::IntervalMonthDayNano(Some(interval)), _) = choice
-            && (with_months || interval.months == 0)
-            && let Ok(nanoseconds) = length(*interval).try_into()
-        {
-            *interval = IntervalMonthDayNano::new(0, 0, nanoseconds);
-        }
-    }
+    *func = Chosen::function(func.name() == "greatest");
     Transformed::yes(part)
+}
+
+/// The shortest or the longest of the intervals that are not NULL, as it is.
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct Chosen {
+    signature: Signature,
+    is_longest: bool,
+}
+
+impl Chosen {
+    fn function(is_longest: bool) -> Arc<ScalarUDF> {
+        Arc::new(ScalarUDF::new_from_impl(Chosen { signature: Signature::variadic(vec![INTERVAL], Volatility::Immutable), is_longest }))
+    }
+}
+
+impl ScalarUDFImpl for Chosen {
+    fn name(&self) -> &str {
+        if self.is_longest { "alluvium.longest" } else { "alluvium.shortest" }
+    }
+
+    fn signature(&self) -> &Signature {
+        &self.signature
+    }
+
+    fn return_type(&self, _given: &[DataType]) -> Result<DataType> {
+        Ok(INTERVAL)
+    }
+
+    fn invoke_with_args(&self, args: ScalarFunctionArgs) -> Result<ColumnarValue> {
+        let sign = if self.is_longest { -1 } else { 1 };
+        let chosen = |choices: &[ArrayRef]| -> Result<ArrayRef> {
+            let choices: Vec<&IntervalMonthDayNanoArray> = choices.iter().map(|choice| choice.as_primitive()).collect();
+            let of_row = |row| choices.iter().filter(|c| c.is_valid(row)).map(|c| c.value(row)).min_by_key(|one| sign * length(*one));
+            Ok(Arc::new((0..choices[0].len()).map(of_row).collect::<IntervalMonthDayNanoArray>()))
+        };
+        make_scalar_function(chosen, vec![])(&args.args)
+    }
 }
 
 /// In nanoseconds.
