@@ -24,8 +24,21 @@ impl AnalyzerRule for Ranges {
     }
 
     fn analyze(&self, plan: LogicalPlan, _config: &ConfigOptions) -> Result<LogicalPlan> {
-        all_changed_by_type(plan, with_frame_that_suits)
+        Ok(all_changed_by_type(plan, with_frame_that_suits)?.transform_up_with_subqueries(named_alike)?.data)
     }
+}
+
+/// A call with another frame keeps its name by an alias. Those beside it get one too: else DataFusion writes what they are ordered by in two ways
+/// when it computes that once, and takes it for two orders.
+fn named_alike(step: LogicalPlan) -> Result<Transformed<LogicalPlan>> {
+    let has_alias = |call: &Expr| matches!(call, Expr::Alias(_));
+    if !matches!(&step, LogicalPlan::Window(window) if window.window_expr.iter().any(has_alias)) {
+        return Ok(Transformed::no(step));
+    }
+    step.map_expressions(|call| {
+        let name = call.schema_name().to_string();
+        Ok(Transformed::yes(if has_alias(&call) { call } else { call.alias(name) }))
+    })
 }
 
 fn with_frame_that_suits(mut part: Expr, given: &DFSchema) -> Result<Transformed<Expr>> {
@@ -36,8 +49,10 @@ fn with_frame_that_suits(mut part: Expr, given: &DFSchema) -> Result<Transformed
     let Some(kind) = kind.filter(|_| frame.units == WindowFrameUnits::Range) else { return Ok(Transformed::no(part)) };
     let offsets: Vec<&str> = [&frame.start_bound, &frame.end_bound].into_iter().filter_map(offset).collect();
     if is_datetime(&kind) {
-        return match offsets.iter().find(|far| far.trim().parse::<f64>().is_ok()) {
-            Some(far) => plan_err!("RANGE {far} over times has no unit: write INTERVAL '{far} seconds', or which is meant"),
+        return match offsets.iter().find(|far| far.trim().parse::<f64>().is_ok_and(|far| far != 0.0)) {
+            Some(far) => {
+                plan_err!("RANGE {far} over times has no unit: say which, as in INTERVAL '{far} seconds' or INTERVAL '{far} days'")
+            }
             None => Ok(Transformed::no(part)),
         };
     }
