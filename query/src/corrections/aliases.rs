@@ -5,7 +5,7 @@
 //! column, and what an aggregate gets is the table's, where there is one table. Elsewhere the answer's column comes first.
 //!
 //! In HAVING and QUALIFY the table's comes first, but not where the table is a subquery without a name (`resolve_aliases_to_exprs`). So that
-//! gets one, unless the name can only mean the answer's column: that of an aggregate or a window function, outside of any other.
+//! gets one where an aggregate or a window function there would get the answer's column.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::ControlFlow;
@@ -36,13 +36,11 @@ impl VisitorMut for Aliases<'_> {
         if (select.having.is_none() && select.qualify.is_none()) || !tables(&mut select.from).any(is_nameless) {
             return ControlFlow::Continue(());
         }
-        // By their names: whether they are made of many rows.
-        let of_many: HashMap<&str, bool> =
-            named(&select.projection).map(|(value, alias)| (alias.value.as_str(), has(value, |part| self.is_of_many_rows(part)))).collect();
+        let hiding = hiding(&select.projection, &mut select.from);
         let mut may_be_the_tables = false;
         for condition in [&mut select.having, &mut select.qualify].into_iter().flatten() {
             names_in(condition, &|part| self.is_of_many_rows(part), |name, is_within| {
-                may_be_the_tables |= of_many.get(name.value.as_str()).is_some_and(|of_many| is_within || !of_many);
+                may_be_the_tables |= is_within && hiding.contains(name.value.as_str());
                 None
             });
         }
@@ -122,6 +120,27 @@ fn named(projection: &[SelectItem]) -> impl Iterator<Item = (&Expr, &Ident)> {
         SelectItem::ExprWithAlias { expr, alias } => Some((expr, alias)),
         _ => None,
     })
+}
+
+/// The aliases that are known to be the names of the tables' columns, too: the answer is made of such a column, or a subquery gives that name.
+fn hiding<'a>(projection: &'a [SelectItem], from: &mut [TableWithJoins]) -> HashSet<&'a str> {
+    let mut columns = HashSet::new();
+    for item in projection {
+        let _ = visit_expressions(item, |part| {
+            if let Expr::Identifier(name) = part {
+                columns.insert(name.value.clone());
+            }
+            ControlFlow::<()>::Continue(())
+        });
+    }
+    for table in tables(from) {
+        if let TableFactor::Derived { subquery, .. } = table
+            && let Some(within) = subquery.body.as_select()
+        {
+            columns.extend(named(&within.projection).map(|(_, alias)| alias.value.clone()));
+        }
+    }
+    named(projection).map(|(_, alias)| alias.value.as_str()).filter(|alias| columns.contains(*alias)).collect()
 }
 
 fn has(expression: &Expr, is_it: impl Fn(&Expr) -> bool) -> bool {
