@@ -25,6 +25,8 @@ CLOCKS_S = [0, 3, -3, 2 * DAY_S, -2 * DAY_S, 400 * DAY_S, -400 * DAY_S]
 FAULTS_A_ROUND = 12
 # The devices of the witness fill no more.
 MAX_SHARDS = 8
+# Of a table that is made meanwhile.
+DEVICES = 20
 
 
 class Nemesis:
@@ -34,10 +36,11 @@ class Nemesis:
         self.cluster, self.disks, self.rng, self.pool = cluster, disks, rng, pool
         self.hanging, self.asked, self.made = set(), [], collections.Counter()
         self.shards = len(cluster.status()["shards"])
+        self.schema_changes = []
 
     def strike(self):
         faults = [self.spoil_links, self.cut_in_two, self.heal, self.kill, self.hang, self.revive, self.revive, self.set_clock]
-        changes = [self.move, self.move, self.split, self.drain, self.hand_over, self.flush]
+        changes = [self.move, self.move, self.split, self.drain, self.hand_over, self.flush, self.change_schema, self.change_schema]
         step = self.rng.choice(faults + changes)
         self.made[step.__name__] += 1
         print(step.__name__, step() or "")
@@ -123,8 +126,37 @@ class Nemesis:
     def hand_over(self):
         return self.ask("storage", "/cluster/v1/hand_over", {"timeout_ms": 2_000})
 
+    def change_schema(self):
+        table, nodes = f"t{len(self.schema_changes)}", [self.rng.choice(self.cluster.of_role(role)) for role in ("ingest", "ingest", "query")]
+        self.schema_changes.append(self.pool.submit(make_table, self.cluster, table, *nodes, is_dropped=self.rng.random() < 0.5))
+        return table
+
     def flush(self):
         return self.ask("query", "/sql", self.rng.choice(["FLUSH", "COMPACT"]))
+
+
+def make_table(cluster, table, first, second, asked, is_dropped):
+    """Makes a table, gives it another column and perhaps drops it. Gives its name and what is known of it afterwards, if anything."""
+    def is_answered(expected, *request):
+        # The same is not sent twice: what was not answered may still happen.
+        answer = cluster.ask(*request, 20)
+        assert answer is None or answer[0] in (expected, 503), f"{request}: {answer}"
+        return answer is not None and answer[0] == expected
+
+    for node, field in [(first, "a"), (second, "b")]:
+        if not is_answered(204, node, "/write?db=default", "".join(f"{table},device_id=d{n} {field}=1i 1\n" for n in range(DEVICES))):
+            return table, None
+    if not is_dropped:
+        return table, "kept"
+    return table, "dropped" if is_answered(200, asked, "/sql", f"DROP TABLE {table}") else None
+
+
+def check_tables(cluster, known):
+    for node in cluster.of_role("query"):
+        there = {row["table"] for row in cluster.sql("SHOW TABLES", node)}
+        assert not [table for table, state in known if state == "dropped" and table in there], node
+        for table in [table for table, state in known if state == "kept"]:
+            assert cluster.sql(f"SELECT count(*) AS n, sum(a + b) AS sum FROM {table}", node) == [{"n": DEVICES, "sum": 2 * DEVICES}], (node, table)
 
 
 def is_whole(status):
@@ -173,9 +205,11 @@ def test_no_answer_is_wrong_whatever_happens_together_and_all_that_was_begun_end
                 nemesis.mend()
                 print(f"all went on after {witness.wait():.1f} s")
                 nemesis.shards = len(cluster.status()["shards"])
+            tables = [change.result() for change in nemesis.schema_changes]
             settle(cluster)
             witness.wait()
-        print(dict(nemesis.made), cluster.sql("SELECT kind, state, count(*) AS n FROM system.moves GROUP BY 1, 2"))
+        check_tables(cluster, tables)
+        print(dict(nemesis.made), collections.Counter(state for _, state in tables), cluster.sql("SELECT kind, state, count(*) AS n FROM system.moves GROUP BY 1, 2"))
         assert not cluster.trouble()
     for node in cluster.of_role("storage"):
         doctor = subprocess.run([PROGRAM, "doctor", tmp_path / node], capture_output=True, text=True, timeout=PATIENCE_S)
