@@ -106,9 +106,9 @@ class HostedCluster:
         """(status, body) of any answer; None where there is none."""
         return witness.ask(self.url(node), path, body, HEADERS | (headers or {}), timeout)
 
-    def until(self, what, *request):
+    def until(self, what, *request, patience_s=PATIENCE_S):
         """Asks until the answer is what is waited for."""
-        node, end, answer = request[0], time.monotonic() + PATIENCE_S, None
+        node, end, answer = request[0], time.monotonic() + patience_s, None
         while time.monotonic() < end:
             ended = self.processes[node].poll()
             assert ended is None, f"{node} has ended with {ended}: {self.log(node).read_text()}"

@@ -25,6 +25,8 @@ CLOCKS_S = [0, 3, -3, 2 * DAY_S, -2 * DAY_S, 400 * DAY_S, -400 * DAY_S]
 FAULTS_A_ROUND = 12
 # The devices of the witness fill no more.
 MAX_SHARDS = 8
+# A node that has handed over is given nothing for so long: a move to it waits.
+RESTS_S = 60
 # Of a table that is made meanwhile.
 DEVICES = 20
 
@@ -169,7 +171,8 @@ def settle(cluster):
     """Waits until all that was begun has ended, and no node is drained any more."""
     for node in cluster.of_role("storage"):
         cluster.until(lambda a: a[0] == 202, "query-1", "/cluster/v1/drain", json.dumps({"node": node, "stop": True}))
-    cluster.until(lambda a: a == (200, "[]"), "query-1", "/sql?format=json", "SELECT * FROM system.moves WHERE state = 'running'")
+    running = "SELECT * FROM system.moves WHERE state = 'running'"
+    cluster.until(lambda a: a == (200, "[]"), "query-1", "/sql?format=json", running, patience_s=RESTS_S + 2 * PATIENCE_S)
     return cluster.status(once=is_whole)
 
 
