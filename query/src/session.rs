@@ -23,6 +23,7 @@ use model::Timestamp;
 use parking_lot::Mutex;
 
 use crate::catalog::{CATALOG, Catalogs};
+use crate::corrections::dates::DatesWithHours;
 use crate::corrections::false_keys::FalseKeys;
 use crate::corrections::kept_texts::as_plain_texts;
 use crate::corrections::may_fail::in_turn;
@@ -145,7 +146,7 @@ impl Sessions {
         let mut state = SessionStateBuilder::new()
             .with_config(config)
             .with_runtime_env(self.env.clone())
-            .with_expr_planners(vec![Arc::new(BoundOperators)])
+            .with_expr_planners(vec![Arc::new(DatesWithHours), Arc::new(BoundOperators)])
             .with_relation_planners(vec![Arc::new(FalseKeys)])
             .with_default_features()
             .with_query_planner(Arc::new(Planner))

@@ -6,6 +6,8 @@
 //! | `ignored`, `windows` | clauses that it would read over |
 //! | `not_in`, `lists`, `forget` | what it would conclude wrongly where there is NULL: `NOT IN`, `ANY`, lists with columns, two lists for one value; outer joins, ROLLUP |
 //! | `zones`, `short_times`, `far_times`, `years`, `spans` | times: with a zone, in short, far away; how long a span is |
+//! | `dates` | the hours that are added to a date |
+//! | `float_times` | seconds as a float that become a time |
 //! | `opaque`, `finer_merges`, `false_orders`, `ranks` | rows that it would take to be in an order that they are not in; their numbers, which it gives no sign |
 //! | `false_keys` | columns that it would take for a key of rows that `unnest` or a join has repeated |
 //! | `row_of_nothing` | the row that an aggregate has of no rows, in a subquery of each row |
@@ -31,6 +33,7 @@
 //! What an option of DataFusion's can correct is in `session`.
 
 pub(crate) mod aliases;
+pub(crate) mod dates;
 pub(crate) mod false_keys;
 pub(crate) mod first_rows;
 pub(crate) mod forget;
@@ -55,6 +58,7 @@ mod extremes;
 mod false_orders;
 mod far_times;
 mod finer_merges;
+mod float_times;
 mod keys_once;
 mod lists;
 mod logarithms;
@@ -123,6 +127,8 @@ pub(crate) fn analyzer_rules() -> Vec<Arc<dyn AnalyzerRule + Send + Sync>> {
     ];
     rules.extend(Analyzer::new().rules);
     rules.push(Arc::new(false_keys::FalseKeys));
+    rules.push(Arc::new(zones::AgreedZones));
+    rules.push(Arc::new(float_times::FloatTimes));
     rules.push(Arc::new(short_times::ShortTimes));
     rules.push(Arc::new(far_times::FarTimes));
     rules.push(Arc::new(sides::ColumnsLeft));

@@ -31,6 +31,20 @@ impl AnalyzerRule for Zones {
     }
 }
 
+/// The rule once more, for the casts by which the types were agreed on: in `coalesce`, `CASE`, `UNION`, `USING` and `IN (SELECT …)`.
+#[derive(Debug)]
+pub(crate) struct AgreedZones;
+
+impl AnalyzerRule for AgreedZones {
+    fn name(&self) -> &str {
+        "agreed_zones"
+    }
+
+    fn analyze(&self, plan: LogicalPlan, _config: &ConfigOptions) -> Result<LogicalPlan> {
+        all_changed_by_type(plan, from_utc)
+    }
+}
+
 /// Gives a time UTC before it gets another zone.
 fn from_utc(mut part: Expr, schema: &DFSchema) -> Result<Transformed<Expr>> {
     const UTC: &str = "+00:00";

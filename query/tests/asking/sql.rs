@@ -173,6 +173,11 @@ async fn windows_and_aggregates_have_their_rows_and_their_digits() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_time_keeps_its_hours_and_its_instant() {
+    answers("times.slt", &FIRST_AND_LAST).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn system_tables_describe_what_is_there() {
     answers("system.slt", &FIRST_AND_LAST).await;
 }
