@@ -3,11 +3,13 @@
 //! To DataFusion a date and an interval make a date, and what is less than a day is dropped (arrow-arith 59, `date_op`). Here they make a time, as in
 //! PostgreSQL. With whole days or months that are written out it stays a date, which may lie beyond all times.
 
-use datafusion::arrow::datatypes::{DataType, TimeUnit};
+use datafusion::arrow::compute::kernels::cast_utils::parse_interval_month_day_nano;
+use datafusion::arrow::datatypes::{DataType, IntervalMonthDayNano, TimeUnit};
 use datafusion::common::{DFSchema, Result, ScalarValue};
 use datafusion::logical_expr::planner::{ExprPlanner, PlannerResult, RawBinaryExpr};
-use datafusion::logical_expr::{Expr, ExprSchemable, cast};
+use datafusion::logical_expr::{BinaryExpr, Expr, ExprSchemable, Operator, cast};
 use datafusion::sql::sqlparser::ast::BinaryOperator;
+use model::Timestamp;
 
 /// Comes when the text becomes a plan: all steps are then made for the type that results.
 #[derive(Debug)]
@@ -19,9 +21,9 @@ impl ExprPlanner for DatesWithHours {
             return Ok(PlannerResult::Original(sum));
         }
         let is_date = |side: &Expr| matches!(side.get_type(given), Ok(DataType::Date32 | DataType::Date64));
-        let may_have_hours = |side: &Expr| match side.as_literal() {
-            Some(ScalarValue::IntervalMonthDayNano(Some(written))) => written.nanoseconds != 0,
-            _ => matches!(side.get_type(given), Ok(DataType::Interval(_) | DataType::Duration(_))),
+        let may_have_hours = |side: &Expr| match written(side) {
+            Some(interval) => interval.nanoseconds % Timestamp::DAY != 0,
+            None => matches!(side.get_type(given), Ok(DataType::Interval(_) | DataType::Duration(_))),
         };
         // The right side first: of a long sum it is the short one.
         let date = if may_have_hours(&sum.right) && is_date(&sum.left) {
@@ -34,4 +36,26 @@ impl ExprPlanner for DatesWithHours {
         }
         Ok(PlannerResult::Original(sum))
     }
+}
+
+/// The interval of `INTERVAL '1 day'` or `'1 day'::interval`, whatever its sign.
+fn written(interval: &Expr) -> Option<IntervalMonthDayNano> {
+    match interval {
+        Expr::Literal(ScalarValue::IntervalMonthDayNano(interval), _) => *interval,
+        Expr::Negative(interval) => written(interval),
+        Expr::Cast(cast) if matches!(cast.field.data_type(), DataType::Interval(_)) => {
+            parse_interval_month_day_nano(cast.expr.as_literal()?.try_as_str()??).ok()
+        }
+        _ => None,
+    }
+}
+
+/// Whether a time is a date and what was added to it.
+pub(super) fn is_of_a_date(time: &Expr, given: &DFSchema) -> bool {
+    let Expr::BinaryExpr(BinaryExpr { left, op: Operator::Plus | Operator::Minus, right }) = time else { return false };
+    let was_a_date = |side: &Expr| match side {
+        Expr::Cast(cast) => matches!(cast.expr.get_type(given), Ok(DataType::Date32 | DataType::Date64)),
+        sum => is_of_a_date(sum, given),
+    };
+    was_a_date(left) || (matches!(right.as_ref(), Expr::Cast(_)) && was_a_date(right))
 }

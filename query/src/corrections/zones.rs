@@ -2,7 +2,8 @@
 //!
 //! DataFusion takes a time without a zone for what clocks show in the other's zone, or for UTC, depending on the plan. This comes before
 //! it makes both of one type: a comparison takes the zone away, `time AT TIME ZONE 'z'` first gives it UTC. The instant stays the same.
-//! Only a time that is written out there, `TIMESTAMP '…' AT TIME ZONE 'z'`, is what clocks show in that zone, as PostgreSQL has it.
+//! Only a time that is written out there, `TIMESTAMP '…' AT TIME ZONE 'z'`, is what clocks show in that zone, as PostgreSQL has it; and a date
+//! with what is added to it.
 //! A zone that does not exist is refused: nobody else looks at its name unless something is computed with it.
 
 use datafusion::arrow::array::timezone::Tz;
@@ -15,6 +16,7 @@ use datafusion::logical_expr::{Expr, ExprSchemable, LogicalPlan, cast};
 use datafusion::optimizer::AnalyzerRule;
 
 use super::compared;
+use super::dates::is_of_a_date;
 use crate::expressions::all_changed_by_type;
 
 /// The rule; for plans whose types are not agreed on yet.
@@ -55,7 +57,7 @@ fn from_utc(mut part: Expr, schema: &DFSchema) -> Result<Transformed<Expr>> {
     }
     let is_written_out = matches!(time.as_ref(), Expr::Cast(Cast { expr, .. }) if expr.as_literal().is_some_and(is_text));
     Ok(match time.get_type(schema) {
-        Ok(DataType::Timestamp(unit, None)) if **zone != *UTC && !is_written_out => {
+        Ok(DataType::Timestamp(unit, None)) if **zone != *UTC && !is_written_out && !is_of_a_date(time, schema) => {
             **time = cast(std::mem::take(time.as_mut()), DataType::Timestamp(unit, Some(UTC.into())));
             Transformed::yes(part)
         }
