@@ -6,14 +6,16 @@
 //!
 //! In HAVING and QUALIFY the table's comes first, but not where the table is a subquery without a name (`resolve_aliases_to_exprs`). So that
 //! gets one where an aggregate or a window function there would get the answer's column.
+//!
+//! `SELECT k, round(avg(v), 2) … ORDER BY 2` it refuses, where what is computed of an aggregate has no name. That stands for its number here.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::ControlFlow;
 
 use datafusion::execution::session_state::SessionState;
 use datafusion::sql::sqlparser::ast::{
-    Expr, Function, Ident, OrderByKind, Query, Select, SelectItem, SetExpr, Statement, TableAlias, TableFactor, TableWithJoins, VisitMut,
-    VisitorMut, visit_expressions,
+    Expr, Function, Ident, OrderByExpr, OrderByKind, Query, Select, SelectItem, SetExpr, Statement, TableAlias, TableFactor,
+    TableWithJoins, Value, VisitMut, VisitorMut, visit_expressions,
 };
 
 use super::using::name_of;
@@ -53,6 +55,7 @@ impl VisitorMut for Aliases<'_> {
     fn post_visit_query(&mut self, query: &mut Query) -> ControlFlow<()> {
         let (SetExpr::Select(select), Some(order)) = (query.body.as_mut(), &mut query.order_by) else { return ControlFlow::Continue(()) };
         let OrderByKind::Expressions(keys) = &mut order.kind else { return ControlFlow::Continue(()) };
+        self.write_out_numbers(keys, &select.projection);
         if keys.iter().all(|key| matches!(key.expr, Expr::Identifier(_) | Expr::Value(_))) {
             return ControlFlow::Continue(());
         }
@@ -79,6 +82,30 @@ impl VisitorMut for Aliases<'_> {
 impl Aliases<'_> {
     fn is_of_many_rows(&self, part: &Expr) -> bool {
         matches!(part, Expr::Function(call) if call.over.is_some() || is_aggregate(call, self.session))
+    }
+
+    /// Each once, and none with a query in it: so a statement gets no more than twice as long. Nor one in which a name is an alias.
+    fn write_out_numbers(&self, keys: &mut [OrderByExpr], projection: &[SelectItem]) {
+        let is_one_column = |item: &&SelectItem| matches!(item, SelectItem::UnnamedExpr(_) | SelectItem::ExprWithAlias { .. });
+        let mut columns: Vec<Option<&SelectItem>> = projection.iter().take_while(is_one_column).map(Some).collect();
+        let aliases: HashSet<&str> = named(projection).map(|(_, alias)| alias.value.as_str()).collect();
+        let is_aggregate = |part: &Expr| matches!(part, Expr::Function(call) if is_aggregate(call, self.session));
+        let is_in_the_way = |part: &Expr| match part {
+            Expr::Identifier(name) => aliases.contains(name.value.as_str()),
+            _ => matches!(part, Expr::Subquery(_) | Expr::InSubquery { .. } | Expr::Exists { .. }),
+        };
+        for key in keys {
+            if let Expr::Value(number) = &key.expr
+                && let Value::Number(number, _) = &number.value
+                && let Some(column) = number.parse::<usize>().ok().and_then(|number| columns.get_mut(number.checked_sub(1)?))
+                && let Some(SelectItem::UnnamedExpr(value)) = column.take()
+                && !is_aggregate(value)
+                && has(value, is_aggregate)
+                && !has(value, is_in_the_way)
+            {
+                key.expr = value.clone();
+            }
+        }
     }
 
     fn name_subqueries(&mut self, from: &mut [TableWithJoins]) {
