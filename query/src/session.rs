@@ -27,6 +27,7 @@ use crate::corrections::dates::DatesWithHours;
 use crate::corrections::false_keys::FalseKeys;
 use crate::corrections::kept_texts::as_plain_texts;
 use crate::corrections::may_fail::in_turn;
+use crate::corrections::span_products::SpanProducts;
 use crate::engine::{Inner, QueryOptions, Shortcuts};
 use crate::latest::Latest;
 use crate::memory::spill;
@@ -146,7 +147,7 @@ impl Sessions {
         let mut state = SessionStateBuilder::new()
             .with_config(config)
             .with_runtime_env(self.env.clone())
-            .with_expr_planners(vec![Arc::new(DatesWithHours), Arc::new(BoundOperators)])
+            .with_expr_planners(vec![Arc::new(DatesWithHours), Arc::new(SpanProducts), Arc::new(BoundOperators)])
             .with_relation_planners(vec![Arc::new(FalseKeys)])
             .with_default_features()
             .with_query_planner(Arc::new(Planner))

@@ -7,9 +7,9 @@ use std::ops::ControlFlow;
 
 use datafusion::execution::session_state::SessionState;
 use datafusion::sql::sqlparser::ast::{
-    ArrayElemTypeDef, CharacterLength, DataType, DuplicateTreatment, ExactNumberInfo, Expr, Function, FunctionArguments, GroupByExpr,
-    Ident, Join, JoinConstraint, JoinOperator, Query, Select, SelectFlavor, SelectItem, SetExpr, SetOperator, SetQuantifier, Spanned,
-    Statement, TableFactor, TableWithJoins, TypedString, Visit, Visitor,
+    ArrayElemTypeDef, CharacterLength, DataType, Distinct, DuplicateTreatment, ExactNumberInfo, Expr, Function, FunctionArguments,
+    GroupByExpr, Ident, Join, JoinConstraint, JoinOperator, Query, Select, SelectFlavor, SelectItem, SetExpr, SetOperator, SetQuantifier,
+    Spanned, Statement, TableFactor, TableWithJoins, TypedString, Value, Visit, Visitor,
 };
 use datafusion::sql::sqlparser::tokenizer::Span;
 
@@ -67,6 +67,12 @@ impl Visitor for Clauses<'_> {
         {
             return refuse("GROUPING SETS has no column: for the total alone leave GROUP BY out".to_owned(), select.span());
         }
+        // It would be one key for all rows.
+        if let Some(Distinct::On(keys)) = &select.distinct
+            && let Some(key) = keys.iter().find(|key| matches!(written(key), Some(Value::Number(..))))
+        {
+            return refuse(format!("DISTINCT ON ({key}) counts no columns: write the one that is meant"), key.span());
+        }
         if select.flavor == SelectFlavor::FromFirstNoSelect {
             return refuse("FROM without SELECT is not there: SELECT * FROM is".to_owned(), select.span());
         }
@@ -122,6 +128,12 @@ impl Visitor for Clauses<'_> {
         {
             return refuse(format!("{kind} is not there: {instead}"), expression.span());
         }
+        // It would be a list of this one text.
+        if let Expr::Cast { expr: text, data_type: DataType::Array(_), .. } = expression
+            && matches!(written(text), Some(Value::SingleQuotedString(text)) if text.trim_start().starts_with('{'))
+        {
+            return refuse("'{a,b}' is no list: ['a', 'b'] is one, and so is string_to_array('a,b', ',')".to_owned(), text.span());
+        }
         let Expr::Function(call) = expression else { return ControlFlow::Continue(()) };
         let name = &call.name;
         if name.0.iter().filter_map(|part| part.as_ident()).any(|part| part.value.starts_with("alluvium.")) {
@@ -153,6 +165,14 @@ impl Clauses<'_> {
         let name = if name.quote_style.is_some() { name.value.clone() } else { name.value.to_ascii_lowercase() };
         self.session.scalar_functions().contains_key(&name) || self.session.higher_order_functions().contains_key(&name)
     }
+}
+
+/// The value that is written out there, in whatever parentheses.
+fn written(mut expression: &Expr) -> Option<&Value> {
+    while let Expr::Nested(within) = expression {
+        expression = within;
+    }
+    if let Expr::Value(value) = expression { Some(&value.value) } else { None }
 }
 
 /// Whether it is a correlation or a trend of distinct rows.

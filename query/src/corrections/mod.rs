@@ -7,6 +7,8 @@
 //! | `not_in`, `lists`, `forget` | what it would conclude wrongly where there is NULL: `NOT IN`, `ANY`, lists with columns, two lists for one value; outer joins, ROLLUP |
 //! | `zones`, `short_times`, `far_times`, `years`, `spans` | times: with a zone, in short, far away; how long a span is |
 //! | `dates` | the hours that are added to a date |
+//! | `span_products` | intervals and spans of time that are multiplied or divided, which it refuses |
+//! | `floats` | `FLOAT`, which it gives 32 bits |
 //! | `float_times` | seconds as a float that become a time |
 //! | `opaque`, `finer_merges`, `false_orders`, `ranks` | rows that it would take to be in an order that they are not in; their numbers, which it gives no sign |
 //! | `false_keys` | columns that it would take for a key of rows that `unnest` or a join has repeated |
@@ -36,6 +38,7 @@ pub(crate) mod aliases;
 pub(crate) mod dates;
 pub(crate) mod false_keys;
 pub(crate) mod first_rows;
+pub(crate) mod floats;
 pub(crate) mod forget;
 pub(crate) mod ignored;
 pub(crate) mod kept_texts;
@@ -45,6 +48,7 @@ pub(crate) mod named_casts;
 pub(crate) mod natural;
 pub(crate) mod not_in;
 pub(crate) mod short_texts;
+pub(crate) mod span_products;
 pub(crate) mod using;
 pub(crate) mod windows;
 
@@ -103,6 +107,7 @@ pub(crate) fn register(session: &mut SessionState) {
     opaque::register(session);
     years::register(session);
     spans::register(session);
+    span_products::register(session);
     whole_numbers::register(session);
     one_nan::register(session);
     whole_sums::register(session);

@@ -30,7 +30,9 @@ use model::Timestamp;
 use super::compared;
 use crate::expressions::all_changed_by_type;
 
-const INTERVAL: DataType = DataType::Interval(IntervalUnit::MonthDayNano);
+pub(super) const INTERVAL: DataType = DataType::Interval(IntervalUnit::MonthDayNano);
+/// Where a month has to have a length.
+pub(super) const DAYS_A_MONTH: i32 = 30;
 
 /// Gives a session the functions; the rule comes with [`LongSpans`].
 pub(crate) fn register(session: &mut SessionState) {
@@ -120,8 +122,8 @@ impl ScalarUDFImpl for Chosen {
 }
 
 /// In nanoseconds.
-fn length(interval: IntervalMonthDayNano) -> i128 {
-    let days = 30 * i128::from(interval.months) + i128::from(interval.days);
+pub(super) fn length(interval: IntervalMonthDayNano) -> i128 {
+    let days = i128::from(DAYS_A_MONTH) * i128::from(interval.months) + i128::from(interval.days);
     days * i128::from(Timestamp::DAY) + i128::from(interval.nanoseconds)
 }
 

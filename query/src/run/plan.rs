@@ -20,7 +20,7 @@ use futures::future::try_join_all;
 
 use super::{Question, parameters};
 use crate::corrections::natural::PlainNames;
-use crate::corrections::{aliases, first_rows, ignored, named_casts, not_in, short_texts, using, windows};
+use crate::corrections::{aliases, first_rows, floats, ignored, named_casts, not_in, short_texts, using, windows};
 use crate::dialect::Statements;
 use crate::distribute::placement::shards_of;
 use crate::distribute::{Course, gathered};
@@ -202,6 +202,7 @@ pub(crate) fn parse(session: &SessionState, sql: &str) -> Result<Statement> {
             if let Some(asked) = in_sql(&mut statement) {
                 limits::check_lists(asked)?;
                 short_texts::write_out(asked);
+                floats::write_out(asked);
                 ignored::check(asked, session)?;
                 windows::write_out(asked)?;
                 crate::copies::check(asked)?;

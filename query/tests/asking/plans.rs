@@ -369,6 +369,15 @@ async fn a_plan_made_for_two_devices_and_times_serves_all_others() {
     assert_eq!(reused(&node) - before, 4);
     // Half a second, of the same form otherwise.
     quick_as_slow(&node, "SELECT time, v FROM phone WHERE device_id = 'p3' AND time >= now() - INTERVAL '0.5' ORDER BY time").await;
+    // Twice nothing is nothing, which says nothing about twice three hours.
+    for (now, hours) in [(20, 0), (21, 0), (22, 3)] {
+        node.now.store((now * HOUR) as i64, Ordering::Relaxed);
+        quick_as_slow(
+            &node,
+            &format!("SELECT v FROM phone WHERE device_id = 'p3' AND time >= now() - INTERVAL '{hours} hours' * 2 ORDER BY time"),
+        )
+        .await;
+    }
     let asking = (0..3).map(|task| {
         let node = node.clone();
         tokio::spawn(async move {
