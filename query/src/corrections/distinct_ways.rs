@@ -16,6 +16,8 @@ use datafusion::logical_expr::utils::AggregateOrderSensitivity;
 use datafusion::logical_expr::{Accumulator, AggregateUDF, AggregateUDFImpl, Documentation, GroupsAccumulator, ReversedUDAF, Signature};
 use datafusion::physical_expr::PhysicalSortExpr;
 
+use super::ordered_lists;
+
 /// Takes the place of DataFusion's functions in a session.
 pub(crate) fn register(session: &mut SessionState) {
     for name in ["bit_xor", "array_agg", "string_agg"] {
@@ -49,6 +51,11 @@ impl AggregateUDFImpl for Corrected {
     }
 
     fn accumulator(&self, args: AccumulatorArgs<'_>) -> Result<Box<dyn Accumulator>> {
+        if self.name() == "array_agg"
+            && let Some(list) = ordered_lists::accumulator(&args)?
+        {
+            return Ok(list);
+        }
         if !(args.is_distinct && args.is_reversed) {
             return self.0.inner().accumulator(args);
         }

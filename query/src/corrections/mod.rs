@@ -28,6 +28,7 @@
 //! | `ordered_once`, `other_rows`, `null_keys` | an order that says a thing twice; `lead` and `lag` with `IGNORE NULLS`; `RANGE` where the order is NULL |
 //! | `computed_keys` | an order by what it cannot reason about, which it refuses |
 //! | `distinct_texts`, `kept_texts` | memory that it takes for the texts of many groups and does not count |
+//! | `ordered_lists` | memory that it counts again for each list or struct in an ordered `array_agg` |
 //! | `keys_once` | all pairs of rows with one key, which it goes through for `IN` and `EXISTS` |
 //! | `may_fail` | what may be an error, computed for rows that nobody asks for |
 //! | `plans` | its own rules, kept from plans that they get wrong |
@@ -71,6 +72,7 @@ mod moments;
 mod null_keys;
 mod one_nan;
 mod opaque;
+mod ordered_lists;
 mod ordered_once;
 mod other_rows;
 mod patterns;

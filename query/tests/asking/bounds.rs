@@ -249,6 +249,27 @@ async fn a_query_over_the_memory_bound_fails_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn ordered_lists_of_lists_and_structs_count_for_what_they_take() {
+    let node = Node::with(|o| o.memory_bytes = 64 << 20).await;
+    node.write(&(1..=30_000).map(|i| format!("phone,device_id=p{} v={i}i {i}\n", i % 8)).collect::<String>()).await;
+    for (list, ends, answer) in [
+        ("array_agg([v, 0] ORDER BY time)", "x[1][1], x[-1][1]", "30000,1,30000"),
+        ("array_agg({v: v, d: device_id} ORDER BY time DESC)", "x[1]['v'], x[-1]['d']", "30000,30000,p1"),
+        ("array_agg(v ORDER BY [v % 2, v])", "x[1], x[-1]", "30000,2,29999"),
+        ("array_agg(CASE WHEN v > 9 THEN [v] END ORDER BY time) IGNORE NULLS", "x[1][1], x[-1][1]", "29991,10,30000"),
+        ("array_agg([v] ORDER BY time) FILTER (WHERE v < 0)", "x IS NULL", ",true"),
+    ] {
+        for groups in ["", "GROUP BY v > 0"] {
+            let sql = format!("SELECT array_length(x), {ends} FROM (SELECT {list} AS x FROM phone {groups})");
+            assert_eq!(node.ask(&sql).await.lines().nth(1), Some(answer), "{sql}");
+        }
+    }
+    let both = "SELECT array_agg([v] ORDER BY time)[1][1] AS up, array_agg([v] ORDER BY time DESC)[1][1] AS down FROM phone";
+    assert_eq!(node.ask(both).await, "up,down\n1,30000\n");
+    node.cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_join_without_an_equality_whose_side_does_not_fit_is_over_the_bound() {
     let node = Node::with(|o| o.memory_bytes = 4 << 20).await;
     let many = |name: &str| format!("(SELECT value * 2 AS x FROM generate_series(1, 2000000) WHERE value % 3 > 0) {name}");
