@@ -88,6 +88,23 @@ def test_the_shell_knows_the_words_that_newcomers_type(server, tmp_path):
         os.close(terminal.fd)
 
 
+def test_a_pasted_tab_stays_one_and_the_history_is_private_and_outlasts_a_kill(server, tmp_path):
+    terminal = Terminal("sql", "--url", server.url, env={"XDG_STATE_HOME": str(tmp_path)})
+    statement = "SELECT\t1111 * ascii('\t') AS n;"
+    try:
+        # A terminal marks what is pasted only for a program that has asked for it.
+        terminal.wait("\x1b[?2004h")
+        terminal.wait("alluvium> ")
+        terminal.type(f"\x1b[200~{statement}\x1b[201~\r")
+        terminal.wait("9999")
+    finally:
+        terminal.process.kill()
+        os.close(terminal.fd)
+    history = tmp_path / "alluvium" / "history"
+    assert history.read_text() == statement + "\n"
+    assert history.stat().st_mode & 0o777 == 0o600
+
+
 def test_ctrl_c_cancels_the_statements_behind_the_one_that_runs_too(server, tmp_path):
     server.request("/write", "phone,device_id=p v=1 1", db="default")
     terminal = Terminal("sql", "--url", server.url, env={"XDG_STATE_HOME": str(tmp_path)})

@@ -4,7 +4,9 @@
 
 use std::borrow::Cow;
 use std::future::Future;
+use std::fs::{self, OpenOptions, Permissions};
 use std::io::Write;
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::PathBuf;
 use std::sync::{Arc, RwLock};
 use std::time::Duration;
@@ -63,12 +65,14 @@ pub(super) fn run(runtime: &Runtime, client: Client, format: Format) -> anyhow::
     }))?;
     let mut err = std::io::stderr();
     writeln!(err, "alluvium {version} at {} · \\? for help, Ctrl-D to leave", client.url())?;
-    let mut editor = editor(names.clone())?;
+    let mut editor = editor(names.clone());
     let mut shell = Shell { runtime, client, look: Look { format, expanded: false }, timing: true, last: None, names, shards };
     loop {
         drop(held.take());
         let line = editor.read_line(&Words { database: shell.client.db.clone() })?;
         held = Held::begin();
+        // Now, for a terminal that is closed ends the shell without a word. A history that cannot be kept is no reason not to answer.
+        let _ = editor.sync_history();
         match line {
             Signal::Success(line) => match shell.obey(line.trim()) {
                 Ok(Next::Line) => {}
@@ -258,7 +262,7 @@ fn columns_of(database: &str, table: &str) -> Vec<String> {
     questions
 }
 
-fn editor(names: Names) -> anyhow::Result<Reedline> {
+fn editor(names: Names) -> Reedline {
     let mut keys = default_emacs_keybindings();
     keys.add_binding(
         KeyModifiers::NONE,
@@ -266,7 +270,9 @@ fn editor(names: Names) -> anyhow::Result<Reedline> {
         ReedlineEvent::UntilFound(vec![ReedlineEvent::Menu("offers".to_owned()), ReedlineEvent::MenuNext]),
     );
     let menu = ColumnarMenu::default().with_name("offers");
-    let mut editor = Reedline::create()
+    let editor = Reedline::create()
+        // A tab in what is pasted would ask for a completion.
+        .use_bracketed_paste(true)
         .with_validator(Box::new(EndsWithSemicolon))
         .with_completer(Box::new(Offer { names }))
         .with_quick_completions(true)
@@ -275,13 +281,24 @@ fn editor(names: Names) -> anyhow::Result<Reedline> {
         .with_edit_mode(Box::new(Emacs::new(keys)))
         .with_ansi_colors(console::colors_enabled())
         .with_hinter(Box::new(DefaultHinter::default()));
-    if let Some(path) = history_file() {
-        // A history that cannot be kept is no reason not to answer.
-        if let Ok(history) = FileBackedHistory::with_file(HISTORY_LINES, path) {
-            editor = editor.with_history(Box::new(history));
-        }
+    match history() {
+        Some(history) => editor.with_history(Box::new(history)),
+        None => editor,
     }
-    Ok(editor)
+}
+
+/// What was asked before, if it can be kept where only this user reads it: statements name devices and what is known of them.
+fn history() -> Option<FileBackedHistory> {
+    const OWNER_ONLY: u32 = 0o600;
+    let path = history_file()?;
+    fs::create_dir_all(path.parent()?).ok()?;
+    let file = OpenOptions::new().append(true).create(true).mode(OWNER_ONLY).open(&path).ok()?;
+    // Who wants none makes it a link to /dev/null.
+    if !file.metadata().ok()?.is_file() {
+        return None;
+    }
+    file.set_permissions(Permissions::from_mode(OWNER_ONLY)).ok()?;
+    FileBackedHistory::with_file(HISTORY_LINES, path).ok()
 }
 
 fn history_file() -> Option<PathBuf> {
