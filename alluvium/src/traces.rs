@@ -58,7 +58,8 @@ pub struct Traces {
 impl Traces {
     /// Sends to the collector of the environment, if there is one. Must be called inside the runtime that sends.
     pub fn to_collector() -> Result<Option<Traces>, Error> {
-        let Some(endpoint) = first_set(&ENDPOINTS) else { return Ok(None) };
+        let is_disabled = first_set(&["OTEL_SDK_DISABLED"]).is_some_and(|value| value.trim().eq_ignore_ascii_case("true"));
+        let Some(endpoint) = first_set(&ENDPOINTS).filter(|_| !is_disabled) else { return Ok(None) };
         if let Some(protocol) = first_set(&PROTOCOLS).filter(|protocol| !protocol.trim().eq_ignore_ascii_case("grpc")) {
             return Err(Error::Protocol { protocol });
         }

@@ -234,6 +234,20 @@ fn a_collector_that_cannot_be_used_keeps_no_node_from_starting() {
 }
 
 #[test]
+fn no_traces_are_sent_where_they_are_switched_off() {
+    for (disabled, are_sent) in [("false", true), ("TRUE", false)] {
+        let (endpoint, exported, _runtime) = collector(None);
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let mut command = alluvium(&["serve", "--data-dir", dir.path().to_str().expect("a plain name"), "--listen", "127.0.0.1:0"]);
+        command.env("OTEL_EXPORTER_OTLP_ENDPOINT", endpoint).env("OTEL_SDK_DISABLED", disabled);
+        let node = RunningNode::of(command, dir.path());
+        write_as_part_of_the_trace(&node.url);
+        assert!(node.terminate().0.success());
+        assert_eq!(!spans_of_the_trace(&exported).is_empty(), are_sent, "{disabled}");
+    }
+}
+
+#[test]
 fn a_write_that_succeeds_is_in_the_log_under_its_clients_trace() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let node = RunningNode::start(dir.path(), &["--log-format", "json"]);
