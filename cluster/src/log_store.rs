@@ -1,6 +1,6 @@
 //! Raft's log kept in `storage::wal`.
 //!
-//! `append` runs on the group's single raft task: it copies into the log's files and returns; openraft hears that the
+//! `append` runs on the group's single raft task: it copies into the log and returns; openraft hears that the
 //! entries are durable from the disk's sync thread, never before. A vote is synced before it is answered, and what was
 //! appended before the vote. The newest entries stay at hand as they were proposed, so that applying them neither reads the
 //! disk nor decodes.
@@ -482,7 +482,9 @@ impl RaftLogStorage<Types> for LogStore {
         let traced = entries.iter().find_map(|entry| Some((trace_of(entry)?, entry.log_id.index)));
         let span = traced.map_or_else(Span::none, |(trace, index)| trace::log_sync(trace, self.log.name(), index));
         let mut wal = self.log.wal.lock();
-        let appended = wal.append(&records).map_err(|e| self.log.failed(e))?;
+        // A follower that catches up may be sent more than its disk takes.
+        let appended = if wal.may_wait_with(&records) { beside(|| wal.append(&records)) } else { wal.append(&records) };
+        let appended = appended.map_err(|e| self.log.failed(e))?;
         {
             let mut recent = self.log.recent.lock();
             for entry in entries {

@@ -146,7 +146,8 @@ impl Shared {
             return Err(storage::Error::Corrupt { path: dir.join("wal"), at: 0, what }.into());
         }
         let (first, most) = SHARD_SEGMENT_BYTES;
-        let wal = self.wal(dir.join("wal"), (first, (options.flush_bytes as u64 / SEGMENTS_PER_FLUSH).clamp(first, most)));
+        let longest = (options.flush_bytes as u64 / SEGMENTS_PER_FLUSH).clamp(first, most);
+        let wal = self.wal(dir.join("wal"), (first, longest.next_multiple_of(storage::disk::BLOCK_BYTES as u64)));
         let store = Shard::open(ShardOptions {
             disk: options.disk.clone(),
             dir: dir.join("data"),

@@ -1,8 +1,8 @@
 //! Append and sync through the log, beside `pwrite` + `fdatasync` of the same bytes on a file of the same kind.
 //!
 //! `cargo bench -p storage --bench wal` prints the time of one durable append of 256 B, 4 KiB, 64 KiB and 1 MiB. Both sides
-//! write over pages that the page cache holds, written with zeros and synced before: the log recycles its segments, the
-//! plain file is written round and round. `WAL_DIR` names the folder (the system's temporary folder by default; it should
+//! write over blocks that were written with zeros and synced before: the log recycles its segments, the plain file is written
+//! round and round, through the page cache. `WAL_DIR` names the folder (the system's temporary folder by default; it should
 //! be on the disk that is asked about).
 
 use std::fs::{File, OpenOptions};

@@ -1,6 +1,6 @@
 """A real file system in a file, which can lose its power.
 
-A process that is killed leaves what it has not synced in the page cache, where the next one finds it. Here the file system is shut down
+A process that is killed leaves files that it has not synced in the page cache, for the next one. Here the file system is shut down
 without writing anything more, as xfstests do it (`godown`), and mounted again: it replays its journal, and what was not synced is gone.
 What had reached the device stays, whole: torn sectors and a device's own cache are for `storage/src/disk/faulty.rs`.
 """

@@ -573,6 +573,9 @@ impl Segment for FaultySegment {
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let offset = self.range(offset, bytes.len())?;
+        if bytes.is_empty() {
+            return Ok(());
+        }
         self.state.lock().write(self.id, offset, bytes)
     }
 

@@ -2,6 +2,7 @@
 //!
 //! Nothing else in this crate opens, writes, syncs, renames or removes a file.
 
+mod blocks;
 mod faulty;
 mod log_file;
 mod real;
@@ -15,6 +16,11 @@ use std::sync::Arc;
 pub use faulty::FaultyDisk;
 pub use real::{DirLock, RealDisk};
 pub use watched::WatchedDisk;
+
+/// Bytes of the unit in which a [`Segment`] is written and read.
+pub const BLOCK_BYTES: usize = 4096;
+/// Bytes of a segment that wait in memory for a sync; whoever stores more writes them first.
+pub(crate) const MAX_WAITING_BYTES: usize = 16 << 20;
 
 /// A file system, or something that behaves like one on a bad day.
 pub trait Disk: Debug + Send + Sync {
@@ -86,7 +92,10 @@ pub trait Segment: Debug + Send + Sync {
     fn is_empty(&self) -> bool {
         self.len() == 0
     }
-    /// Stores bytes. Visible to `read` at once, durable after `sync`.
+    /// Stores bytes, for one caller at a time. Visible to `read` at once, durable after `sync`; until then they may end with the process.
+    /// What lies behind them, up to the end of their block, may become zeros.
+    ///
+    /// It waits for the disk only where it does not go on from the last store, an empty one too, or where very much is not synced.
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
     /// Makes `offset..offset+len` durable. An error is final: what is on disk is unknown.
     fn sync(&self, offset: u64, len: u64) -> io::Result<()>;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use rand::TryRngCore;
 use rand::rngs::OsRng;
-use rustix::fs::{Advice, FallocateFlags};
+use rustix::fs::Advice;
 
 use super::log_file::LogFile;
 use super::{Disk, Folder, ReadAt, Segment, WriteFile};
@@ -17,9 +17,6 @@ use crate::{Error, Result};
 /// The file system of this machine.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RealDisk;
-
-/// Zeros are written in pieces of this size: large enough for the disk, small enough for the cache.
-const ZEROS: usize = 256 * 1024;
 
 impl Disk for RealDisk {
     fn create_dir_all(&self, path: &Path) -> io::Result<()> {
@@ -83,8 +80,8 @@ impl Disk for RealDisk {
 
     fn segment(&self, path: &Path, len: u64) -> io::Result<Arc<dyn Segment>> {
         let file = match OpenOptions::new().read(true).write(true).open(path) {
-            Ok(file) => LogFile::warmed(reopened(file, len)?, len)?,
-            Err(e) if e.kind() == io::ErrorKind::NotFound => LogFile::new(created(self, path, len)?, len),
+            Ok(file) => LogFile::new(reopened(file, len)?, len)?,
+            Err(e) if e.kind() == io::ErrorKind::NotFound => created(self, path, len)?,
             Err(e) => return Err(e),
         };
         Ok(Arc::new(file))
@@ -107,42 +104,11 @@ fn reopened(file: File, len: u64) -> io::Result<File> {
 }
 
 /// A new segment whose every byte was written and synced; on any error there is no file.
-fn created(disk: &RealDisk, path: &Path, len: u64) -> io::Result<File> {
+fn created(disk: &RealDisk, path: &Path, len: u64) -> io::Result<LogFile> {
     let file = OpenOptions::new().read(true).write(true).create_new(true).open(path)?;
-    let written =
-        write_zeros(&file, len).and_then(|()| file.sync_all()).and_then(|()| disk.sync_dir(path.parent().unwrap_or(Path::new("."))));
-    match written {
-        Ok(()) => Ok(file),
-        Err(e) => {
-            // The first error is the one to tell; a leftover is removed by the next open of the log.
-            let _ = fs::remove_file(path);
-            Err(e)
-        }
-    }
-}
-
-/// Zeros that go to the disk at once: the syncs of logs, which writers wait for, come between.
-const SYNCED_AT_ONCE: u64 = 2 << 20;
-
-fn write_zeros(file: &File, len: u64) -> io::Result<()> {
-    // Asks for the blocks at once: in one piece on the disk, and refused before anything is written when there is no
-    // room. Not every file system can; the zeros below count.
-    match rustix::fs::fallocate(file, FallocateFlags::empty(), 0, len) {
-        Ok(()) | Err(rustix::io::Errno::OPNOTSUPP) | Err(rustix::io::Errno::NOSYS) => {}
-        Err(e) => return Err(e.into()),
-    }
-    let zeros = vec![0; ZEROS];
-    let (mut at, mut synced) = (0, 0);
-    while at < len {
-        let piece = &zeros[..(len - at).min(ZEROS as u64) as usize];
-        file.write_all_at(piece, at)?;
-        at += piece.len() as u64;
-        if at - synced >= SYNCED_AT_ONCE {
-            file.sync_data()?;
-            synced = at;
-        }
-    }
-    Ok(())
+    let written = LogFile::zeroed(file, len).and_then(|file| disk.sync_dir(path.parent().unwrap_or(Path::new("."))).map(|()| file));
+    // The first error is the one to tell; a leftover is removed by the next open of the log.
+    written.inspect_err(|_| drop(fs::remove_file(path)))
 }
 
 #[derive(Debug)]

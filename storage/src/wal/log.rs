@@ -1,8 +1,8 @@
 //! The log itself, shared by its owner, its readers, the syncing thread and the chore thread.
 //!
 //! Locks are taken in this order: `syncing`, `preparing`, `tail`, `index`, `tidying`, `spares`, `hard`; none is held by a
-//! reader while it reads the disk. The owner appends under `tail` (a copy, no I/O unless a segment must be made); a sync
-//! reads the end under `tail`, then works without it.
+//! reader while it reads the disk. The owner appends under `tail` (a copy, no I/O unless a segment must be made or the
+//! disk is far behind); a sync reads the end under `tail`, then works without it.
 
 use std::collections::VecDeque;
 use std::io;
@@ -25,10 +25,6 @@ use super::{Appended, NewRecord};
 use crate::disk::{Disk, Folder};
 use crate::{Error, Result};
 
-/// Records up to this size are put together first and stored at once.
-const SMALL_PAYLOAD: usize = 16 * 1024;
-/// Larger ones are summed and stored in pieces that stay in the cache between the two.
-const PIECE: usize = 128 * 1024;
 /// After so many bytes more a quiet log has the hard state say how far it reaches.
 const SAVE_END_AFTER: u64 = 64 * 1024;
 
@@ -78,8 +74,6 @@ pub(super) struct Tail {
     pub(super) saved_end: u64,
     /// Whether the next segment was asked for.
     pub(super) asked: bool,
-    /// Where small records are put together.
-    pub(super) scratch: Vec<u8>,
 }
 
 impl Log {
@@ -346,6 +340,7 @@ impl Log {
         }
         zero(&kept, cut.offset, cut.end).map_err(|e| stop(Error::SyncFailed { path: kept.path.clone(), source: e }))?;
         self.hard.lock().save(|saved| saved.cut = None).map_err(stop)?;
+        kept.go_on_at(cut.offset).map_err(stop)?;
         kept.set_synced(cut.offset);
         self.durable_end.store(from.0, Ordering::Release);
         tail.number = kept.number;
@@ -473,6 +468,11 @@ impl Tail {
         self.active.as_ref().is_some_and(|active| LogSegment::fits(active.len(), self.end, size))
     }
 
+    /// Bytes of the active segment that are not durable.
+    pub(super) fn unsynced_bytes(&self) -> u64 {
+        self.active.as_ref().map_or(0, |active| self.end.saturating_sub(active.synced()))
+    }
+
     /// Bytes behind the last record.
     pub(super) fn free_bytes(&self) -> u64 {
         self.active.as_ref().map_or(0, |active| active.len() - self.end)
@@ -483,32 +483,17 @@ impl Tail {
         let file = active.writable();
         let size = record::size(payload.len());
         let head = head.encode(payload.len());
-        let padding = [0; 7];
-        let padding = &padding[..size - CRC_BYTES - HEAD_BYTES - payload.len()];
-        let crc = if payload.len() <= SMALL_PAYLOAD {
-            self.scratch.clear();
-            self.scratch.extend_from_slice(&head);
-            self.scratch.extend_from_slice(payload);
-            self.scratch.extend_from_slice(padding);
-            let crc = crc32c::crc32c_append(active.seed, &self.scratch);
-            self.scratch.extend_from_slice(&crc.to_le_bytes());
-            file.write_at(self.end, &self.scratch)?;
-            crc
-        } else {
-            let mut crc = crc32c::crc32c_append(active.seed, &head);
-            file.write_at(self.end, &head)?;
-            let mut at = self.end + HEAD_BYTES as u64;
-            for piece in payload.chunks(PIECE) {
-                crc = crc32c::crc32c_append(crc, piece);
-                file.write_at(at, piece)?;
-                at += piece.len() as u64;
-            }
-            crc = crc32c::crc32c_append(crc, padding);
-            file.write_at(at, padding)?;
-            file.write_at(at + padding.len() as u64, &crc.to_le_bytes())?;
-            crc
-        };
-        self.end += size as u64;
+        let mut foot = [0; 7 + CRC_BYTES];
+        let foot = &mut foot[..size - HEAD_BYTES - payload.len()];
+        let (padding, sum) = foot.split_at_mut(foot.len() - CRC_BYTES);
+        let crc = [&head, payload, padding].into_iter().fold(active.seed, crc32c::crc32c_append);
+        sum.copy_from_slice(&crc.to_le_bytes());
+        let mut at = self.end;
+        for piece in [&head, payload, foot] {
+            file.write_at(at, piece)?;
+            at += piece.len() as u64;
+        }
+        self.end = at;
         self.previous_crc = crc;
         Ok(())
     }

@@ -48,7 +48,7 @@ use bytes::Bytes;
 use model::{LogIndex, Term};
 
 use crate::Result;
-use crate::disk::Disk;
+use crate::disk::{BLOCK_BYTES, Disk, MAX_WAITING_BYTES};
 
 use log::Log;
 use recovery::Recovered;
@@ -151,6 +151,12 @@ impl Wal {
     /// If a record does not follow the last one, or is larger than [`record::MAX_PAYLOAD_BYTES`].
     pub fn append(&mut self, records: &[NewRecord<'_>]) -> Result<Appended> {
         self.log.append(records)
+    }
+
+    /// Whether appending these may wait for the disk, because that is far behind.
+    pub fn may_wait_with(&self, records: &[NewRecord<'_>]) -> bool {
+        let bytes: usize = records.iter().map(|new| record::size(new.payload.len())).sum();
+        self.log.tail.lock().unsynced_bytes() + (bytes + BLOCK_BYTES) as u64 >= MAX_WAITING_BYTES as u64
     }
 
     /// Has everything up to `upto` synced by one of the disk's threads, then calls `done` there (which must not block). After a

@@ -257,15 +257,18 @@ struct Newest {
 fn newest_segment(disk: &dyn Disk, path: &Path, number: u64, identity: u128, chain: &mut Chain, durable_end: u64) -> Result<Newest> {
     let len = length_of(disk, path)?;
     let file = disk.segment(path, len).map_err(|e| Error::io("open", path, e))?;
-    let read = |at, buf: &mut [u8]| file.read(at, buf);
+    // Opened after that, it has nothing stale from the page cache, and has it for what may be very many small reads.
+    let cached = disk.open(path).map_err(|e| Error::io("open", path, e))?;
+    let read = |at, buf: &mut [u8]| cached.read_exact_at(buf, at);
     let (header, records, tail) = judge_newest(path, number, identity, chain, durable_end, len, &read)?;
     let segment = LogSegment::new(Body::Writable(file.clone()), path.to_owned(), None, &header, records.end);
     let failed = |source| Error::SyncFailed { path: path.to_owned(), source };
     if tail.is_dirty {
         zero(&segment, records.end, len).map_err(failed)?;
     }
-    // A killed process may have left records in the page cache only.
+    // A killed process may have left records that are written and not synced.
     file.sync(0, records.end).map_err(failed)?;
+    segment.go_on_at(records.end)?;
     let indexed = IndexedSegment { segment: Arc::new(segment), first: header.first, offsets: records.offsets, end: records.last_end };
     Ok(Newest { indexed, end: records.end, cut_bytes: tail.cut_bytes })
 }

@@ -184,6 +184,11 @@ impl LogSegment {
         }
     }
 
+    /// Reads the block that the next record goes into: its append must not wait for that.
+    pub(super) fn go_on_at(&self, offset: u64) -> Result<()> {
+        self.writable().write_at(offset, &[]).map_err(|e| Error::io("read", self.current_path(), e))
+    }
+
     pub(super) fn read(&self, offset: u64, buf: &mut [u8]) -> Result<()> {
         match &self.body {
             Body::Writable(file) => file.read(offset, buf),

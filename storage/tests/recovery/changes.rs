@@ -148,3 +148,41 @@ fn a_purge_beyond_the_end_empties_the_log_for_a_snapshot() {
     assert_eq!(opened.first, Some((Term(4), LogIndex(1000))));
     assert_eq!(all(&wal, &opened).len(), 1);
 }
+
+/// The real disk writes whole blocks, and what is not synced ends with the process.
+#[test]
+fn on_the_real_disk_a_log_goes_on_in_the_middle_of_a_block() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut kept: Vec<Record> = Vec::new();
+    for life in 1..60 {
+        let options = WalOptions { disk: Arc::new(RealDisk), dir: dir.path().to_owned(), ..options(&FaultyDisk::new(0)) };
+        let (mut wal, opened) = Wal::open(options).unwrap();
+        let found = all(&wal, &opened);
+        assert!(kept.ends_with(&found) && found.len() >= kept.len().min(9), "life {life}");
+        let next = |kept: &[Record]| record(life, kept.len() as u64, payload(life, 0, kept.len() * 397 % 3_000));
+        for step in life..life + 6 {
+            kept.push(next(&kept));
+            append_synced(&mut wal, &kept[kept.len() - 1..]);
+            if step % 5 == 0 {
+                kept.truncate(kept.len() - 2);
+                wal.truncate(LogIndex(kept.len() as u64)).unwrap();
+            }
+        }
+        wal.purge(LogIndex(kept.len().saturating_sub(9) as u64)).unwrap();
+        append(&mut wal, &[next(&kept)]).unwrap();
+    }
+}
+
+#[test]
+fn an_append_may_wait_only_while_the_disk_is_far_behind() {
+    let options = WalOptions { first_segment_bytes: 40 << 20, max_segment_bytes: 40 << 20, ..options(&FaultyDisk::new(0)) };
+    let (mut wal, _) = Wal::open(options).unwrap();
+    let payload = vec![1; 1 << 20];
+    let new = |index| [NewRecord { kind: 1, term: Term(1), index: LogIndex(index), payload: &payload }];
+    for index in 0..16 {
+        assert_eq!(wal.may_wait_with(&new(index)), index == 15);
+        wal.append(&new(index)).unwrap();
+    }
+    wal.sync().unwrap();
+    assert!(!wal.may_wait_with(&new(16)));
+}
