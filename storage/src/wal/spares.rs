@@ -1,6 +1,6 @@
 //! Segments ready for use, so that an append does not wait for zeros to be written.
 //!
-//! A new file's pages cost about twenty times a used file's. So a purged segment is renamed to `spare-<n>`, and becomes
+//! A new file is written twice, with zeros first. So a purged segment is renamed to `spare-<n>`, and becomes
 //! a segment again under a new random epoch once its last reader has let go. When there is no used one, the disk's chore
 //! thread writes a new one ahead of need. Of purged ones [`MAX_SPARES`] are kept, long ones rather than short ones; one,
 //! where the disk is short of room.
@@ -89,6 +89,7 @@ impl Spares {
 
     /// Takes one that is shorter than `len`. Not the longest that is ready: somebody may count on it.
     fn displaced_by(&mut self, len: u64) -> Option<PathBuf> {
+        self.refresh();
         if let Some(i) = (0..self.cold.len()).min_by_key(|&i| self.cold[i].1).filter(|&i| self.cold[i].1 < len) {
             return Some(self.cold.swap_remove(i).0);
         }
@@ -126,7 +127,7 @@ impl Log {
             return Ok(spare);
         }
         // The small size: zeros are written while a caller waits.
-        self.warm_or_make_spare(need.max(self.first_segment_bytes))
+        self.open_or_make_spare(need.max(self.first_segment_bytes))
     }
 
     /// Puts back what an append did not use.
@@ -140,7 +141,7 @@ impl Log {
         if self.check().is_err() || self.spares.lock().has(len) {
             return;
         }
-        match self.warm_or_make_spare(len) {
+        match self.open_or_make_spare(len) {
             Ok(spare) => self.spares.lock().ready.push(spare),
             // Not fatal: the append that needs it tries again and tells its caller.
             Err(e) => tracing::warn!(log = %self.dir.display(), error = %e, "could not prepare a spare segment"),
@@ -175,13 +176,13 @@ impl Log {
             return Ok(());
         }
         // Rare: the chore thread has been asked for a longer one (`ask_ahead`).
-        let spare = self.warm_or_make_spare(room_for(bytes).max(self.first_segment_bytes))?;
+        let spare = self.open_or_make_spare(room_for(bytes).max(self.first_segment_bytes))?;
         self.spares.lock().ready.push(spare);
         Ok(())
     }
 
     /// One that an earlier process has left, if it is long enough, or a new one.
-    fn warm_or_make_spare(&self, len: u64) -> Result<Spare> {
+    fn open_or_make_spare(&self, len: u64) -> Result<Spare> {
         let cold = self.spares.lock().take_cold(len);
         let Some((path, len)) = cold else { return self.make_spare(len) };
         match self.disk.segment(&path, len) {
@@ -343,6 +344,17 @@ mod tests {
             append(&mut wal, first + 60..first + 63, 2);
             disk.set_capacity(u64::MAX);
         }
+    }
+
+    #[test]
+    fn of_segments_that_are_purged_together_the_longest_are_kept() {
+        let disk = FaultyDisk::new(1);
+        let mut wal = open_with(&disk, 16 * SEGMENT);
+        append(&mut wal, 0..700, 1);
+        wal.purge(LogIndex(700)).unwrap();
+        let spares = disk.list(Path::new("log")).unwrap().into_iter().filter(|path| number_of(path).is_some());
+        let lengths: Vec<u64> = spares.map(|path| disk.open(&path).unwrap().len().unwrap()).collect();
+        assert_eq!(lengths, [16 * SEGMENT; MAX_SPARES]);
     }
 
     #[test]
