@@ -11,6 +11,7 @@
 //! | [`schema`] | [`TableSchema`], what happens when two schemas meet, names that nothing may have |
 //! | [`catalog`] | [`DatabaseSchema`], [`Catalog`]: which tables there are |
 //! | [`secret_hash`](mod@secret_hash) | the hash by which tables in memory find texts that others chose |
+//! | [`touch`](mod@touch) | how such tables ask for many texts at once |
 //! | [`error`] | the three kinds of trouble, and bytes that cannot be read |
 
 pub mod batch;
@@ -20,6 +21,7 @@ pub mod ids;
 pub mod point;
 pub mod schema;
 pub mod secret_hash;
+pub mod touch;
 
 pub use batch::{Bitmap, FieldColumn, PointBatch, Strings, Values};
 pub use catalog::{Catalog, DatabaseSchema};
@@ -28,3 +30,4 @@ pub use ids::{ColumnId, DatabaseId, Epoch, LogIndex, NodeId, ReplicaId, ShardId,
 pub use point::{FieldValue, SeriesKey, Timestamp, routing_hash};
 pub use schema::{Column, ColumnKind, ColumnType, TableSchema};
 pub use secret_hash::secret_hash;
+pub use touch::touch;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use hashbrown::HashTable;
-use model::secret_hash;
+use model::{secret_hash, touch};
 
 /// Series per block of keys.
 const BLOCK: usize = 256;
@@ -69,8 +69,13 @@ pub(super) fn find_all<'a>(mut sought: impl Iterator<Item = Sought<'a>>, numbers
         some.extend(sought.by_ref().take(TOGETHER).map(|sought| (sought, secret_hash(sought.0))));
         let start = numbers.len();
         numbers.extend(some.iter().map(|&((_, table), hash)| table?.0.slots.find(hash, |(h, _)| *h == hash).map(|&(_, number)| number)));
-        for (&((bytes, table), _), number) in some.iter().zip(&mut numbers[start..]) {
-            *number = number.filter(|&number| table.is_some_and(|(_, blocks)| key(blocks, number) == bytes));
+        let mut found: [&[u8]; TOGETHER] = [&[]; TOGETHER];
+        for ((&((_, table), _), number), found) in some.iter().zip(&numbers[start..]).zip(&mut found) {
+            *found = table.zip(*number).map_or(&[], |((_, blocks), number)| key(blocks, number));
+        }
+        touch(found[..some.len()].iter().copied());
+        for ((&((bytes, _), _), number), found) in some.iter().zip(&mut numbers[start..]).zip(found) {
+            *number = number.filter(|_| found == bytes);
         }
         if some.len() < TOGETHER {
             return;
