@@ -4,8 +4,9 @@ use std::ops::Range;
 
 use model::{Bitmap, ColumnId, FieldColumn, PointBatch, Values};
 
-/// Rows that a chunk may have: a row's address is its chunk's number and 13 bits.
-pub(super) const CHUNK_ROWS: usize = 1 << ROW_BITS;
+/// Rows that a chunk may have: a row's address is its chunk's number and 13 bits. Not all that these can tell: with the few
+/// bytes that an allocator adds, a column would be just beyond 64 KiB and take a block of 80.
+pub(super) const CHUNK_ROWS: usize = (1 << ROW_BITS) - 64;
 /// A chunk with fewer rows is copied when a reader holds it and the writer goes on; a larger one is left as it is.
 pub(super) const COPY_ROWS: usize = 512;
 
@@ -35,7 +36,7 @@ impl RowAddress {
 
     #[inline]
     pub(super) fn row(self) -> usize {
-        self.0 as usize & (CHUNK_ROWS - 1)
+        self.0 as usize & ((1 << ROW_BITS) - 1)
     }
 }
 

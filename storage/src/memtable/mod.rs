@@ -7,7 +7,7 @@
 //!
 //! ```text
 //! memtable ── table ── series keys   in blocks; a series' number is its place
-//!                  └── chunks        columns of up to 8,192 rows: series number, time, fields
+//!                  └── chunks        columns of up to 8,128 rows: series number, time, fields
 //! ```
 //!
 //! Rows with quite other fields than those before them begin a new chunk: memory follows the values, not rows times columns.
