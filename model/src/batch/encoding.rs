@@ -236,13 +236,10 @@ fn put_u32(out: &mut Vec<u8>, value: u32) {
     out.extend_from_slice(&value.to_le_bytes());
 }
 
-/// Appends each value as `N` bytes. Room is made once, so that the loop is nothing but stores.
+/// Appends each value as `N` bytes. Their number is known, so room is made once and the loop is nothing but stores.
 #[inline]
 fn put_fixed<T: Copy, const N: usize>(out: &mut Vec<u8>, values: &[T], bytes: impl Fn(T) -> [u8; N]) {
-    let start = out.len();
-    out.resize(start + values.len() * N, 0);
-    let (room, _) = out[start..].as_chunks_mut::<N>();
-    room.iter_mut().zip(values).for_each(|(room, &value)| *room = bytes(value));
+    out.extend(values.iter().flat_map(|&value| bytes(value)));
 }
 
 fn put_narrow<T: Copy>(out: &mut Vec<u8>, min: u64, span: u64, values: &[T], above: impl Fn(T) -> u64) {
