@@ -67,8 +67,6 @@ const CELLS_PER_BYTE: usize = 16;
 const CELL_BYTES: usize = 8;
 /// Values whose bytes are asked for at a time.
 const CELLS_AT_ONCE: usize = 1 << 16;
-/// A line shorter than this is rare enough that its row may cost an allocation.
-const SHORT_LINE_BYTES: usize = 16;
 
 /// Bytes of one series key, absent tags not counted; limit `max_series_key_bytes`, fixed. A key stands whole in every record
 /// of the log, and in memory, that has its series.
@@ -256,6 +254,7 @@ impl Parser {
     fn finish(&mut self) -> Parsed {
         self.end_batches();
         self.series.bound();
+        self.tables.bound();
         let mut parsed = std::mem::take(&mut self.parsed);
         parsed.needs = self.wanted.take();
         if !parsed.needs.is_empty() {
@@ -277,10 +276,7 @@ impl Parser {
     /// Moves all tables' rows out.
     fn end_batches(&mut self) {
         for table in self.touched.drain(..) {
-            for batch in self.tables.get(table as usize).take() {
-                self.parsed.rows += batch.batch.rows();
-                self.parsed.batches.push(batch);
-            }
+            self.parsed.rows += self.tables.take(table as usize, &mut self.parsed.batches);
         }
     }
 

@@ -138,37 +138,29 @@ fn eight_digits(x: u64) -> u64 {
 
 /// The float that starts at `at` and where it ends, if it is finite and spelled right.
 ///
-/// Most are shorter than a word. What ends one is found first, so that the next field need not wait for the digits.
+/// Most have eight digits or fewer. These are read as one word, without a branch on their sign, their length or where their dot is.
 #[inline]
 pub(super) fn plain_float(bytes: &[u8], at: usize) -> Option<(f64, usize)> {
-    let w = word(bytes, at);
-    let len = token_len(w);
-    if len == 8 {
+    let Some(window) = bytes.get(at..).and_then(<[u8]>::first_chunk::<16>) else { return wide_float(bytes, at) };
+    let sign = usize::from(window[0] == b'-');
+    let first = word(window, sign) ^ ZEROS;
+    let stops = not_digits(first);
+    let whole = stops.trailing_zeros() as usize / 8;
+    let dot = usize::from(window[sign + whole] == b'.');
+    // The bytes before the dot, and those behind it in its place.
+    let before = ((stops & stops.wrapping_neg()) >> 7).wrapping_sub(1);
+    let x = (first & before) | ((word(window, sign + dot) ^ ZEROS) & !before);
+    let count = not_digits(x).trailing_zeros() as usize / 8;
+    let len = sign + dot + count;
+    if whole == 0 || count < whole + dot || window[len] > b',' {
         return wide_float(bytes, at);
     }
-    let negative = w as u8 == b'-';
-    let count = len - usize::from(negative);
-    let w = (w >> (8 * u32::from(negative))) & low_bytes(count);
-    let dots = w ^ (LOW_BITS * b'.' as u64);
-    let dot = (dots.wrapping_sub(LOW_BITS) & !dots & HIGH_BITS).trailing_zeros() as usize / 8;
-    let whole = dot.min(count);
-    let fraction = count - whole;
-    // The dot is the first byte of the fraction; it is taken out.
-    let before = low_bytes(whole);
-    let digits = count - usize::from(fraction > 0);
-    if whole == 0 || fraction == 1 {
-        return None;
-    }
-    let x = (((w & before) | ((w >> 8) & !before)) ^ ZEROS) << (64 - 8 * digits);
-    if not_digits(x) != 0 {
-        return long_float(bytes, at);
-    }
-    let value = eight_digits(x) as f64 / POWERS[fraction.saturating_sub(1)];
-    Some((f64::from_bits(value.to_bits() | u64::from(negative) << 63), at + len))
+    let value = eight_digits(x << (64 - 8 * count)) as f64 / POWERS[count - whole];
+    Some((f64::from_bits(value.to_bits() | (sign as u64) << 63), at + len))
 }
 
-/// The same for a float of eight bytes and more.
-#[inline]
+/// The same for any float.
+#[inline(never)]
 fn wide_float(bytes: &[u8], at: usize) -> Option<(f64, usize)> {
     let negative = bytes.get(at) == Some(&b'-');
     let from = at + usize::from(negative);
@@ -308,6 +300,13 @@ mod tests {
                     prop_assert!(float(&body.as_bytes()[..end]).is_err());
                 }
             }
+        }
+
+        #[test]
+        fn a_short_float_amid_a_line_is_the_same_float(text in "-?[0-9]{0,9}[.]?[0-9]{0,5}|[-0-9.eé/:]{0,10}", stop in "[, \r\n]") {
+            let read = plain_float(format!("{text}{stop}1767225600000000000").as_bytes(), 0).filter(|(_, end)| *end >= text.len());
+            let expected = float(text.as_bytes()).ok().map(|value| (value.to_bits(), text.len()));
+            prop_assert_eq!(read.map(|(value, end)| (value.to_bits(), end)), expected);
         }
 
         #[test]

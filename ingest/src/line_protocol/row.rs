@@ -273,10 +273,10 @@ impl Parser {
         for &(column, place) in &self.bound {
             let (_, value) = self.line.fields[place as usize];
             let cell = match value {
-                Value::F64(v) => Cell::F64(v),
-                Value::I64(v) => Cell::I64(v),
-                Value::U64(v) => Cell::U64(v),
-                Value::Bool(v) => Cell::Bool(v),
+                Value::F64(v) => Cell::Bits(v.to_bits()),
+                Value::I64(v) => Cell::Bits(v.cast_unsigned()),
+                Value::U64(v) => Cell::Bits(v),
+                Value::Bool(v) => Cell::Bits(u64::from(v)),
                 Value::Str(piece) => Cell::Str(self.line.text(line, piece)),
             };
             let place = part.place(columns, column as usize);
@@ -287,7 +287,7 @@ impl Parser {
 
     /// The part of its table's rows that a series belongs to, if it has begun.
     #[inline]
-    pub(super) fn part_of(&mut self, series: usize, table: usize, options: &ParseOptions<'_>) -> Option<usize> {
+    fn part_of(&mut self, series: usize, table: usize, options: &ParseOptions<'_>) -> Option<usize> {
         match self.series.place(series, self.body) {
             Some((part, _)) => Some(part),
             None => self.tables.get(table).part_of(options.owner(self.series.routing_hash(series))),
@@ -313,14 +313,20 @@ impl Parser {
         }
         let rows = self.tables.get(table);
         let part = rows.part_of(owner).unwrap_or_else(|| {
-            let (part, first) = rows.begin_part(owner, self.body_bytes);
+            let (part, first) = rows.begin_part(owner);
             if first {
                 self.touched.push(table as u32);
             }
             part
         });
+        self.new_place_in(part, series, table, options)
+    }
+
+    /// The same where the part is known, and has room for a row.
+    #[inline]
+    pub(super) fn new_place_in(&mut self, part: usize, series: usize, table: usize, options: &ParseOptions<'_>) -> (usize, u32) {
         let key = self.series.key(series);
-        let place = (part, rows.parts[part].builder.push_series(key));
+        let place = (part, self.tables.get(table).parts[part].builder.push_series(key));
         // Tags that a line leaves out have no letter in its text but a byte each in its key.
         let cells = key.len() / CELL_BYTES;
         self.series.set_place(series, self.body, place);

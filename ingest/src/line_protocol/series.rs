@@ -7,7 +7,7 @@
 //! During a body nothing is forgotten, for a key must not stand twice in a batch; between bodies the bounds hold.
 
 use hashbrown::HashTable;
-use model::secret_hash;
+use model::{secret_hash, touch};
 
 /// Texts kept between bodies.
 const MAX_TEXTS: usize = 64 * 1024;
@@ -43,9 +43,10 @@ pub(super) struct Ahead {
     pub(super) start: usize,
     /// The space behind its series text.
     pub(super) series_end: usize,
-    /// Its series, or [`Ahead::UNKNOWN`], and the table that this belongs to.
+    /// Its series, or [`Ahead::UNKNOWN`], the table that this belongs to, and its routing hash.
     pub(super) series: usize,
     pub(super) table: usize,
+    pub(super) routing_hash: u64,
     /// The secret hash of its series text.
     pub(super) hash: u64,
     text: u32,
@@ -57,7 +58,7 @@ impl Ahead {
 
     /// A line of which nothing is known yet.
     pub(super) fn new(start: usize, series_end: usize) -> Ahead {
-        Ahead { start, series_end, series: Ahead::UNKNOWN, table: 0, hash: 0, text: 0 }
+        Ahead { start, series_end, series: Ahead::UNKNOWN, table: 0, routing_hash: 0, hash: 0, text: 0 }
     }
 }
 
@@ -115,7 +116,11 @@ impl Series {
         }
         for line in lines.iter_mut().filter(|line| line.series != Ahead::UNKNOWN) {
             line.table = self.table(line.series);
+            line.routing_hash = self.routing_hash(line.series);
         }
+        let found = || lines.iter().filter(|line| line.series != Ahead::UNKNOWN);
+        touch(found().filter_map(|line| self.bytes[line.text as usize..].get(..line.series_end - line.start)));
+        touch(found().map(|line| self.key(line.series)));
         for line in lines.iter_mut().filter(|line| line.series != Ahead::UNKNOWN) {
             // Of two texts with one hash the second is not found here.
             if !self.bytes[line.text as usize..].starts_with(&body[line.start..=line.series_end]) {

@@ -5,12 +5,16 @@ use std::sync::Arc;
 use hashbrown::HashMap;
 use model::{ColumnId, ColumnKind, ColumnType, DatabaseSchema, TableSchema};
 
-use super::columns::Builder;
+use super::columns::{Builder, PlainCell};
 use super::numbers::{low_bytes, word};
 use super::{CELLS_PER_BYTE, ParsedBatch};
 
 /// Tables that a parser keeps between bodies; beyond, it forgets them all.
 const MAX_TABLES_KEPT: usize = 16_384;
+/// Bytes of memory that the builders of a parser keep for their next batches; one that would take them beyond keeps none.
+const MAX_BYTES_KEPT: usize = 8 << 20;
+/// Shards whose parts a table finds without a search.
+const OWNERS_AT_HAND: usize = 64;
 
 /// Values, absent ones too, that a batch may have for each one that is there: as many as a body may become for the four bytes
 /// that a value has at least. And some that any batch may have, so that each has rows enough to be worth its columns.
@@ -28,6 +32,8 @@ pub(super) struct Column {
 /// How the fast path knows a field: the bytes `name=`, and which field followed last time.
 pub(super) struct Key {
     words: [u64; 3],
+    /// Which bits of these are of `name=`.
+    masks: [u64; 3],
     /// Bytes of `name=`; 0 where the fast path cannot know it: a tag, a name with escapes or a very long one.
     pub(super) len: u8,
     /// Its type.
@@ -37,11 +43,9 @@ pub(super) struct Key {
 }
 
 impl Key {
-    /// No column.
-    pub(super) const NONE: u32 = u32::MAX;
-
     fn new(column: &model::Column, next: u32) -> Key {
-        let mut words = [0; 3];
+        // No bytes are like these where no bit counts.
+        let mut words = [u64::MAX; 3];
         let (mut len, mut kind) = (0, ColumnType::F64);
         let name = column.name.as_bytes();
         if let ColumnKind::Field(field) = column.kind
@@ -52,15 +56,19 @@ impl Key {
             words = [word(&text, 0), word(&text, 8), word(&text, 16)];
             (len, kind) = (text.len() as u8, field);
         }
-        Key { words, len, kind, next }
+        let masks = [0, 8, 16].map(|before| low_bytes(usize::from(len).saturating_sub(before)));
+        Key { words, masks, len, kind, next }
     }
 
     /// Whether `name=` stands at `at`.
     #[inline]
     pub(super) fn matches(&self, bytes: &[u8], at: usize) -> bool {
-        let len = self.len as usize;
-        let same = |i: usize| (word(bytes, at + 8 * i) ^ self.words[i]) & low_bytes(len - 8 * i) == 0;
-        len > 0 && same(0) && (len <= 8 || (same(1) && (len <= 16 || same(2))))
+        let found = match bytes.get(at..).and_then(<[u8]>::first_chunk::<24>) {
+            Some(bytes) => [word(bytes, 0), word(bytes, 8), word(bytes, 16)],
+            None => [word(bytes, at), word(bytes, at + 8), word(bytes, at + 16)],
+        };
+        let differs = |i: usize| (found[i] & self.masks[i]) ^ self.words[i];
+        differs(0) | differs(1) | differs(2) == 0
     }
 }
 
@@ -71,6 +79,8 @@ pub(super) struct Part {
     /// Where each of the table's columns stands in the builder, or [`Part::NOWHERE`].
     places: Vec<u32>,
     pub(super) builder: Builder,
+    /// Bytes that the builder held after its last batch.
+    kept_bytes: usize,
 }
 
 impl Part {
@@ -86,7 +96,7 @@ impl Part {
         }
     }
 
-    #[cold]
+    #[inline]
     fn new_place(&mut self, columns: &[Column], i: usize) -> usize {
         let Column { id, kind: ColumnKind::Field(kind), .. } = columns[i] else { unreachable!("only fields have values") };
         let place = self.builder.add_column(id, kind);
@@ -105,6 +115,8 @@ impl Part {
 pub(super) struct Table {
     pub(super) schema: Arc<TableSchema>,
     pub(super) columns: Vec<Column>,
+    /// How many of them are fields.
+    fields: usize,
     /// What the fast path compares; one for each of `columns`.
     pub(super) keys: Vec<Key>,
     /// The first field of the last line.
@@ -113,17 +125,20 @@ pub(super) struct Table {
     /// The rows of the body at hand, shard by shard; behind the first `used` are parts that wait to be used again.
     pub(super) parts: Vec<Part>,
     used: usize,
+    /// Where the part of an owner was put last, by the low bits of its position: in a search each line would end at another place.
+    part_at: [u8; OWNERS_AT_HAND],
 }
 
 impl Table {
     fn new(schema: Arc<TableSchema>) -> Table {
         let (columns, keys, by_name) = (Vec::new(), Vec::new(), HashMap::new());
-        let mut table = Table { schema, columns, keys, first: 0, by_name, parts: Vec::new(), used: 0 };
+        let mut table = Table { schema, columns, fields: 0, keys, first: 0, by_name, parts: Vec::new(), used: 0, part_at: [0; _] };
         table.bind();
         table
     }
 
     fn bind(&mut self) {
+        self.fields = self.schema.columns().len() - self.schema.tags().len();
         self.columns.clear();
         self.keys.clear();
         self.by_name.clear();
@@ -143,19 +158,23 @@ impl Table {
     /// The rows that go to `owner`, if there are any yet.
     #[inline]
     pub(super) fn part_of(&self, owner: u32) -> Option<usize> {
-        self.parts[..self.used].iter().position(|part| part.owner == owner)
+        let (parts, last) = (&self.parts[..self.used], usize::from(self.part_at[owner as usize % OWNERS_AT_HAND]));
+        match parts.get(last) {
+            Some(part) if part.owner == owner => Some(last),
+            _ => parts.iter().position(|part| part.owner == owner),
+        }
     }
 
-    /// Begins the rows that go to `owner`; the body has so many bytes. Gives them, and whether they are the table's first.
-    pub(super) fn begin_part(&mut self, owner: u32, body_bytes: usize) -> (usize, bool) {
+    /// Begins the rows that go to `owner`. Gives them, and whether they are the table's first.
+    pub(super) fn begin_part(&mut self, owner: u32) -> (usize, bool) {
         if self.used == self.parts.len() {
-            self.parts.push(Part { owner, places: Vec::new(), builder: Builder::new() });
+            self.parts.push(Part { owner, places: Vec::new(), builder: Builder::default(), kept_bytes: 0 });
         }
         let part = &mut self.parts[self.used];
         part.owner = owner;
         part.places.clear();
         part.places.resize(self.columns.len(), Part::NOWHERE);
-        part.builder.expect(body_bytes);
+        self.part_at[owner as usize % OWNERS_AT_HAND] = self.used as u8;
         self.used += 1;
         (self.used - 1, self.used == 1)
     }
@@ -171,14 +190,14 @@ impl Table {
         ((rows + 1) * (columns + fresh) <= most).then_some(columns + fresh * (rows + 1))
     }
 
-    /// Moves the rows out, a batch a part.
-    pub(super) fn take(&mut self) -> impl Iterator<Item = ParsedBatch> {
-        let (table, version) = (self.schema.id, self.schema.version);
-        let used = std::mem::take(&mut self.used);
-        self.parts[..used].iter_mut().filter_map(move |part| {
-            let batch = part.builder.take(table, version)?;
-            Some(ParsedBatch { batch, owner: part.owner })
-        })
+    /// How many of these fields are not in a part yet (`None`: one that has not begun).
+    #[inline]
+    pub(super) fn fresh(&self, part: Option<usize>, cells: &[PlainCell]) -> usize {
+        match part.map(|part| &self.parts[part]) {
+            None => cells.len(),
+            Some(part) if part.builder.columns() == self.fields => 0,
+            Some(part) => cells.iter().filter(|cell| !part.has(cell.column as usize)).count(),
+        }
     }
 }
 
@@ -187,6 +206,10 @@ impl Table {
 pub(super) struct Tables {
     schema: Option<Arc<DatabaseSchema>>,
     all: Vec<Table>,
+    /// Of all their parts.
+    kept_bytes: usize,
+    /// Whether a builder could not keep its memory for that of others.
+    is_crowded: bool,
     by_name: HashMap<Arc<str>, u32>,
 }
 
@@ -211,6 +234,7 @@ impl Tables {
         };
         if !kept {
             self.all.clear();
+            self.kept_bytes = 0;
             self.by_name.clear();
         }
         self.schema = schema.cloned();
@@ -228,6 +252,31 @@ impl Tables {
         Some(self.all.len() - 1)
     }
 
+    /// Moves the rows of table `i` to `batches`, a batch a part, and tells how many they are.
+    pub(super) fn take(&mut self, i: usize, batches: &mut Vec<ParsedBatch>) -> usize {
+        let Table { schema, parts, used, .. } = &mut self.all[i];
+        let mut rows = 0;
+        for Part { owner, builder, kept_bytes, .. } in &mut parts[..std::mem::take(used)] {
+            rows += builder.rows();
+            batches.extend(builder.take(schema.id, schema.version).map(|batch| ParsedBatch { batch, owner: *owner }));
+            self.kept_bytes -= std::mem::replace(kept_bytes, builder.bytes());
+            if self.kept_bytes + *kept_bytes > MAX_BYTES_KEPT {
+                (*builder, *kept_bytes) = (Builder::default(), 0);
+                self.is_crowded = true;
+            }
+            self.kept_bytes += *kept_bytes;
+        }
+        rows
+    }
+
+    /// Between bodies: where memory is short all give up theirs, so that it goes to the tables that are written now.
+    pub(super) fn bound(&mut self) {
+        if std::mem::take(&mut self.is_crowded) {
+            self.all.iter_mut().for_each(|table| table.parts = Vec::new());
+            self.kept_bytes = 0;
+        }
+    }
+
     /// How many tables the schema has.
     pub(super) fn in_schema(&self) -> usize {
         self.schema.as_ref().map_or(0, |s| s.tables.len())
@@ -237,5 +286,26 @@ impl Tables {
     #[inline]
     pub(super) fn get(&mut self, i: usize) -> &mut Table {
         &mut self.all[i]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::Parser;
+    use super::super::tests::Database;
+    use super::*;
+
+    #[test]
+    fn memory_for_the_next_batches_is_bounded_and_goes_to_the_table_that_is_written() {
+        let (mut database, mut parser) = (Database::default(), Parser::new());
+        let held = |table: &Table| table.parts.iter().map(|part| part.builder.bytes()).sum::<usize>();
+        for table in 0..24 {
+            let body = format!("t{table},device_id={} v=1 1", "d".repeat(MAX_BYTES_KEPT / 20));
+            for _ in 0..2 {
+                assert_eq!(database.parse(&mut parser, body.as_bytes()).rows, 1);
+                assert!(parser.tables.all.iter().map(held).sum::<usize>() <= MAX_BYTES_KEPT);
+            }
+            assert!(held(parser.tables.all.last().unwrap()) > 0, "table {table}");
+        }
     }
 }

@@ -7,6 +7,7 @@
 //!
 //! A series text that is not known becomes so here if it has known tags and no escapes. Of a fleet of millions every line is such.
 
+use model::batch::MAX_ROWS;
 use model::point::write_key_component;
 use model::schema::ColumnType;
 use model::{ColumnKind, routing_hash};
@@ -15,11 +16,11 @@ use super::columns::PlainCell;
 use super::general::is_blank;
 use super::numbers::{self, low_bytes, word};
 use super::series::Ahead;
-use super::tables::{Key, Table};
+use super::tables::Table;
 use super::{MAX_SERIES_KEY_BYTES, ParseOptions, Parser, Timestamp};
 
 /// Lines whose series are looked up together.
-const LINES_AHEAD: usize = 16;
+const LINES_AHEAD: usize = 32;
 
 /// The next lines, with their series where these are known.
 #[derive(Default)]
@@ -46,30 +47,16 @@ impl Parser {
         let bytes = text.as_bytes();
         let line = self.line_ahead(bytes, start)?;
         let series_end = line.series_end;
-        let (series, table_number) = match line.series {
-            Ahead::UNKNOWN => self.plain_series(&text[start..=series_end], line.hash)?,
-            series => (series, line.table),
-        };
-        let part = self.part_of(series, table_number, options);
-        let table = self.tables.get(table_number);
-
-        self.plain.clear();
-        let mut at = series_end + 1;
-        let mut before = Key::NONE;
-        let mut fresh = 0;
-        loop {
-            let (column, value_at) = known_field(table, text, at, before)?;
-            before = column;
-            let key = &table.keys[column as usize];
-            fresh += usize::from(part.is_none_or(|part| !table.parts[part].has(column as usize)));
-            let (bits, end) = plain_value(bytes, value_at, key.kind)?;
-            self.plain.push(PlainCell { column, bits });
-            at = end;
-            match bytes.get(at) {
-                Some(b',') => at += 1,
-                _ => break,
+        let (series, table_number, routing_hash) = match line.series {
+            Ahead::UNKNOWN => {
+                let (series, table) = self.plain_series(&text[start..=series_end], line.hash)?;
+                (series, table, self.series.routing_hash(series))
             }
-        }
+            series => (series, line.table, line.routing_hash),
+        };
+        let table = self.tables.get(table_number);
+        let part = table.part_of(options.owner(routing_hash));
+        let mut at = plain_fields(table, text, series_end + 1, &mut self.plain)?;
 
         let mut written_time = None;
         if bytes.get(at) == Some(&b' ') {
@@ -85,7 +72,7 @@ impl Parser {
             Some(b'\r') if matches!(bytes.get(at + 1), None | Some(b'\n')) => at + 1,
             _ => return None,
         };
-        let cells = table.cells_of_row(part, fresh, self.plain.len())?;
+        let cells = table.cells_of_row(part, table.fresh(part, &self.plain), self.plain.len())?;
         if end - start > options.limits.line_bytes {
             return None;
         }
@@ -97,7 +84,11 @@ impl Parser {
             return None;
         }
         self.cells = self.cells.checked_sub(cells)?;
-        self.append_known(text, series, table_number, time, options);
+        let place = match part.filter(|&part| self.tables.get(table_number).parts[part].builder.rows() < MAX_ROWS) {
+            Some(part) => self.series.place(series, self.body).unwrap_or_else(|| self.new_place_in(part, series, table_number, options)),
+            None => self.place_of(series, table_number, options),
+        };
+        append(self.tables.get(table_number), place, time, &self.plain, text);
         Some(end)
     }
 
@@ -155,6 +146,7 @@ impl Parser {
 
     /// Looks up the series of the lines from `start` on. Whatever follows a newline is taken for a line: within a text it is
     /// one whose turn never comes.
+    #[inline(never)]
     fn look_ahead(&mut self, bytes: &[u8], start: usize) {
         let NextLines { lines, next, until } = &mut self.ahead;
         lines.clear();
@@ -174,46 +166,52 @@ impl Parser {
         }
         self.series.find_all(bytes, lines);
     }
-
-    /// Appends the cells just read as a row.
-    #[inline]
-    fn append_known(&mut self, text: &str, series: usize, table: usize, time: Timestamp, options: &ParseOptions<'_>) {
-        let (part, number) = self.place_of(series, table, options);
-        let Table { parts, columns, .. } = self.tables.get(table);
-        let part = &mut parts[part];
-        for &PlainCell { column, bits } in &self.plain {
-            let place = part.place(columns, column as usize);
-            part.builder.put_plain(place, bits, text);
-        }
-        part.builder.end_row(number, time.0, self.plain.len());
-    }
 }
 
-/// The column of the field whose name starts at `at`, and where its value starts.
-#[inline]
-fn known_field(table: &mut Table, text: &str, at: usize, before: u32) -> Option<(u32, usize)> {
+/// Appends a row to a part, of the series that has this number there.
+#[inline(never)]
+fn append(table: &mut Table, (part, number): (usize, u32), time: Timestamp, cells: &[PlainCell], text: &str) {
+    let part = &mut table.parts[part];
+    for &PlainCell { column, bits } in cells {
+        let place = part.place(&table.columns, column as usize);
+        part.builder.put_plain(place, bits, text);
+    }
+    part.builder.end_row(number, time.0, cells.len());
+}
+
+/// Reads the fields from `at` on into `cells` and gives where they end. Not inlined: by itself its loop fits the registers.
+#[inline(never)]
+fn plain_fields(table: &mut Table, text: &str, mut at: usize, cells: &mut Vec<PlainCell>) -> Option<usize> {
     let bytes = text.as_bytes();
-    let expected = if before == Key::NONE { table.first } else { table.keys[before as usize].next };
-    if let Some(key) = table.keys.get(expected as usize)
-        && key.matches(bytes, at)
-    {
-        return Some((expected, at + key.len as usize));
+    let mut column = table.first;
+    cells.clear();
+    loop {
+        let key = match table.keys.get(column as usize) {
+            Some(key) if key.matches(bytes, at) => key,
+            _ => {
+                column = look_up(table, text, at, cells.last().map(|before| before.column))?;
+                &table.keys[column as usize]
+            }
+        };
+        let (bits, end) = plain_value(bytes, at + usize::from(key.len), key.kind)?;
+        cells.push(PlainCell { column, bits });
+        if bytes.get(end) != Some(&b',') {
+            return Some(end);
+        }
+        (column, at) = (key.next, end + 1);
     }
-    let (found, value_at) = look_up(table, text, at)?;
-    match before {
-        Key::NONE => table.first = found,
-        before => table.keys[before as usize].next = found,
-    }
-    Some((found, value_at))
 }
 
-/// A field that did not follow last time, found by its name.
+/// The column of a field that did not follow `before` last time, found by its name; next time it is expected.
 #[cold]
-fn look_up(table: &Table, text: &str, at: usize) -> Option<(u32, usize)> {
+fn look_up(table: &mut Table, text: &str, at: usize, before: Option<u32>) -> Option<u32> {
     let end = at + text.as_bytes()[at..].iter().position(|b| matches!(b, b'=' | b',' | b' ' | b'\\' | b'\n'))?;
-    let column = table.column(&text[at..end])?;
-    let key = &table.keys[column];
-    (key.len as usize == end - at + 1 && text.as_bytes()[end] == b'=').then_some((column as u32, end + 1))
+    let column = table.column(&text[at..end]).filter(|&column| table.keys[column].matches(text.as_bytes(), at))? as u32;
+    match before {
+        None => table.first = column,
+        Some(before) => table.keys[before as usize].next = column,
+    }
+    Some(column)
 }
 
 /// The value at `at` as bits, and where it ends; only where it is spelled as a value of this type.
@@ -234,14 +232,17 @@ fn plain_value(bytes: &[u8], at: usize, kind: ColumnType) -> Option<(u64, usize)
         }
         ColumnType::Bool => {
             let token = word(bytes, at);
+            // One letter, without a branch on which: that cannot be foreseen.
+            let letter = token as u8 | 0x20;
+            if ((letter == b't') | (letter == b'f')) & ((token >> 8) as u8 <= b',') {
+                return Some((u64::from(letter == b't'), at + 1));
+            }
             let is = |name: &[u8]| token & low_bytes(name.len()) == word(name, 0);
             let (value, len) = match token as u8 {
                 b't' if is(b"true") => (1, 4),
                 b'f' if is(b"false") => (0, 5),
                 b'T' if is(b"TRUE") || is(b"True") => (1, 4),
                 b'F' if is(b"FALSE") || is(b"False") => (0, 5),
-                b't' | b'T' => (1, 1),
-                b'f' | b'F' => (0, 1),
                 _ => return None,
             };
             Some((value, at + len))

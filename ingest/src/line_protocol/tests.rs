@@ -634,6 +634,24 @@ fn a_malformed_line_ends_where_its_text_says() {
 }
 
 #[test]
+fn a_batch_has_nothing_of_those_that_were_built_before_it() {
+    let (mut database, mut parser) = (Database::default(), Parser::new());
+    let bodies = [
+        "m s=\"one\",s=\"two\",f=1 1\nm b=t 2\nm s=\"gone\",b=t,s=\"\",b=f 3\nm i=4i 4",
+        "m f=5 5\nm i=6i,b=T,s=\"three\" 6",
+        "m b=F,s=\"four\",i=-7i,f=8 7",
+    ];
+    for body in bodies.iter().chain(bodies.iter().rev()) {
+        let parsed = database.parse(&mut parser, body.as_bytes());
+        assert_eq!(parsed, database.parse(&mut Parser::without_fast_path(), body.as_bytes()), "{body}");
+    }
+    let parsed = database.parse(&mut parser, bodies[0].as_bytes());
+    let texts = &parsed.batches[0].batch.columns[0];
+    assert_eq!(texts.values, Values::Str(model::Strings { bytes: b"two".to_vec(), ends: vec![3; 4] }));
+    assert_eq!([0, 1, 2, 3].map(|row| texts.is_valid(row)), [true, false, true, false]);
+}
+
+#[test]
 fn an_older_schema_is_asked_for_what_it_lacks_though_the_parser_knows_the_line() {
     let (mut database, mut parser) = (Database::default(), Parser::new());
     database.parse(&mut parser, b"m,device_id=a f=1 1");

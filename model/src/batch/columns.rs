@@ -25,6 +25,12 @@ impl Bitmap {
         bitmap
     }
 
+    /// A bit for each of these.
+    pub fn of<T>(all: &[T], is_set: impl Fn(&T) -> bool) -> Bitmap {
+        let word = |some: &[T]| some.iter().rev().fold(0, |word, one| word << 1 | u64::from(is_set(one)));
+        Bitmap { words: all.chunks(64).map(word).collect(), len: all.len() }
+    }
+
     /// Number of bits.
     pub fn len(&self) -> usize {
         self.len
