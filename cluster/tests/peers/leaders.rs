@@ -525,7 +525,9 @@ async fn a_deposed_leader_that_is_heard_again_makes_no_rows_seem_young() {
     // The old one does not have it, so nobody elects it again.
     write(&at_new, &table, 0, 0..1, &mut rows).await;
     let age = || at_follower.read_stale(shard).unwrap().1;
-    wait("a sign of life", || async { age() }).await;
+    // The last one of the old leader would pass for silence at once, while one of the new leader is on its way.
+    let written = Instant::now();
+    wait("a sign of life of the new one", || async { age().filter(|age| *age < written.elapsed()) }).await;
     world.let_hear(|_, _| false);
     let before = wait("silence", || async { age().filter(|age| *age > Duration::from_millis(500)) }).await;
 
