@@ -3,8 +3,8 @@
 //! Ctrl-C cancels the query that runs and those behind it, or clears the line; Ctrl-D or `\q` ends the shell.
 
 use std::borrow::Cow;
-use std::future::Future;
 use std::fs::{self, OpenOptions, Permissions};
+use std::future::Future;
 use std::io::Write;
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::PathBuf;
