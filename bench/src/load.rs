@@ -51,7 +51,12 @@ impl Bodies {
 
     /// The first `n` requests.
     pub(crate) fn first(&self, n: usize) -> Part<'_> {
-        Part { bodies: self, requests: &self.requests[..n.min(self.requests.len())] }
+        self.some(0..n.min(self.requests.len()))
+    }
+
+    /// The requests with these numbers.
+    pub(crate) fn some(&self, numbers: Range<usize>) -> Part<'_> {
+        Part { bodies: self, requests: &self.requests[numbers] }
     }
 
     pub(crate) fn lines(&self) -> u64 {
@@ -144,6 +149,10 @@ async fn read_answer(stream: &mut TcpStream, answer: &mut Vec<u8>) -> Result<u16
     loop {
         if stream.read_buf(answer).await? == 0 {
             bail!("the server closed the connection");
+        }
+        // It has no body (RFC 9110, 15.3.5), and nothing else was asked: its headers need not be read.
+        if answer.starts_with(b"HTTP/1.1 204 ") && answer.ends_with(b"\r\n\r\n") {
+            return Ok(204);
         }
         let Some(head_end) = answer.windows(4).position(|w| w == b"\r\n\r\n") else { continue };
         let head = std::str::from_utf8(&answer[..head_end])?;

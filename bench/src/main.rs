@@ -5,6 +5,7 @@
 //! same. Every figure stands beside controls of the same run (a plain write and sync of this disk, a server that only reads),
 //! because machines differ and change. Nothing here passes or fails.
 
+mod compare;
 mod disk;
 mod load;
 mod only_reads;
@@ -26,7 +27,8 @@ use crate::server::Server;
 #[command(after_help = "Examples:
   bench --case bulk                          10 million rows, 5,000 lines a request, 2 connections
   bench --case one --rows 500000             one line a request, 64 connections
-  bench --case all --server target/release/alluvium")]
+  bench --case all --server target/release/alluvium
+  bench --case ten --against /tmp/before     how much faster it is than another program")]
 struct Arguments {
     /// bulk, one, ten, hundred, or all
     #[arg(long, default_value = "all")]
@@ -40,6 +42,9 @@ struct Arguments {
     /// The alluvium program; by default the one beside this program
     #[arg(long)]
     server: Option<PathBuf>,
+    /// Other alluvium programs: all take the load in short turns, and their speeds are told as ratios to the first of these
+    #[arg(long, value_name = "PROGRAM")]
+    against: Vec<PathBuf>,
     /// Where data directories are made; by default the system's folder for temporary files
     #[arg(long)]
     dir: Option<PathBuf>,
@@ -98,11 +103,19 @@ fn run(case: &Case, arguments: &Arguments, dir: &std::path::Path) -> Result<Valu
         },
         case.lines,
     );
+    let program = match &arguments.server {
+        Some(program) => program.clone(),
+        None => std::env::current_exe()?.with_file_name("alluvium"),
+    };
+    if !arguments.against.is_empty() {
+        let programs = [&arguments.against[..], &[program]].concat();
+        return compare::compare(&programs, &bodies, case.connections, dir, &arguments.serve_flag);
+    }
     let control = {
         let server = OnlyReads::start()?;
         Load { connections: case.connections, bodies: bodies.first(CONTROL_REQUESTS) }.run(&server.address())?
     };
-    let server = Server::start(arguments.server.clone(), dir, &arguments.serve_flag)?;
+    let server = Server::start(&program, dir, &arguments.serve_flag)?;
     // The tables and their columns exist before the clock starts, as they do on every day but the first.
     Load { connections: 1, bodies: bodies.first(1) }.run(server.address())?;
     let before = server.usage()?;

@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -27,16 +27,13 @@ pub(crate) struct Usage {
 }
 
 impl Server {
-    pub(crate) fn start(program: Option<PathBuf>, dir: &Path, flags: &[String]) -> Result<Server> {
-        let program = match program {
-            Some(program) => program,
-            None => std::env::current_exe()?.with_file_name("alluvium"),
-        };
-        let dir = dir.join(format!("alluvium-bench-{}", std::process::id()));
+    pub(crate) fn start(program: &Path, dir: &Path, flags: &[String]) -> Result<Server> {
+        static STARTED: AtomicUsize = AtomicUsize::new(0);
+        let dir = dir.join(format!("alluvium-bench-{}-{}", std::process::id(), STARTED.fetch_add(1, Relaxed)));
         if dir.exists() {
             std::fs::remove_dir_all(&dir)?;
         }
-        let child = Command::new(&program)
+        let child = Command::new(program)
             .args(["serve", "--listen", "127.0.0.1:0", "--log", "warn", "--data-dir"])
             .arg(&dir)
             .args(flags)
