@@ -230,7 +230,7 @@ pub enum Error {
 
 impl Error {
     /// The same error for another who waited for the same thing.
-    pub(crate) fn again(&self) -> Error {
+    pub fn again(&self) -> Error {
         match self {
             Error::NoLeader { shard } => Error::NoLeader { shard: *shard },
             Error::NotHere { shard, leader } => Error::NotHere { shard: *shard, leader: *leader },

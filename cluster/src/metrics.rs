@@ -64,7 +64,7 @@ impl Metrics {
     pub fn register(&self, registry: &mut Registry) {
         self.logs.register(registry);
         let r = registry;
-        r.register("alluvium_group_parts", "Requests' parts committed as one log entry", self.group_parts.clone());
+        r.register("alluvium_group_parts", "Parts of requests and bundles committed as one log entry", self.group_parts.clone());
         r.register_with_unit("alluvium_group", "Bytes of log entries of writes", Unit::Bytes, self.group_bytes.clone());
         r.register_with_unit(
             "alluvium_propose",

@@ -1,13 +1,14 @@
 //! Any body: the fast path and the general parser agree, every line is a row or refused or nothing, a refused line wants
 //! no column; and where the `influxdb-line-protocol` crate takes a plain line that we take, it reads the same.
 //!
-//! The first byte chooses the options, a byte 0xfe cuts the rest into bodies for one parser, the last of which is checked.
+//! The first byte chooses the options, a byte 0xfe cuts the rest into bodies for one parser, the last of which is checked. As a
+//! bundle they say what each says alone.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use influxdb_line_protocol::{FieldValue, parse_lines};
-use ingest::line_protocol::{LineLimits, ParseOptions, Parsed, Parser, Precision};
+use ingest::line_protocol::{Body, LineLimits, ParseOptions, Parsed, Parser, Precision};
 use model::schema::NewColumn;
 use model::{DatabaseId, DatabaseSchema, PointBatch, TableId, TableSchema, Timestamp, Values};
 
@@ -39,7 +40,11 @@ impl Database {
     }
 
     fn pass(&self, parser: &mut Parser, body: &[u8]) -> Parsed {
-        let options = ParseOptions {
+        parser.parse(body, &self.options()).expect("a body this small has room for its values")
+    }
+
+    fn options(&self) -> ParseOptions<'_> {
+        ParseOptions {
             precision: self.precision,
             arrival: Timestamp(1_700_000_000_000_000_000),
             instants: None,
@@ -48,8 +53,7 @@ impl Database {
             limits: self.limits,
             map: None,
             admitted: None,
-        };
-        parser.parse(body, &options).expect("a body this small has room for its values")
+        }
     }
 
     fn agree(&mut self, needs: &[(Arc<str>, Vec<NewColumn>)]) {
@@ -92,6 +96,7 @@ pub(crate) fn check(data: &[u8]) {
     for body in bodies {
         database.parse(&mut parser, body);
     }
+    check_bundle(&database, &mut parser, rest);
     let before = database.schema.clone();
     let parsed = database.parse(&mut parser, body);
     let after = std::mem::replace(&mut database.schema, before);
@@ -111,6 +116,29 @@ pub(crate) fn check(data: &[u8]) {
     }
     if choice == 0 {
         compare(body);
+    }
+}
+
+/// A bundle takes the bodies that are good alone, and has the rows of one body that is made of these.
+fn check_bundle(database: &Database, parser: &mut Parser, bodies: &[u8]) {
+    let options = database.options();
+    let bodies: Vec<Body<'_>> =
+        bodies.split(|&b| b == 0xfe).map(|text| Body { text, precision: options.precision, arrival: options.arrival }).collect();
+    let together = parser.parse_bundle(&bodies, &options);
+    let (mut joined, mut has_all_times) = (Vec::new(), true);
+    for (body, taken) in bodies.iter().zip(&together.taken) {
+        let alone = database.pass(parser, body.text);
+        let text = std::str::from_utf8(body.text).ok().filter(|_| alone.rows > 0 && alone.refused_lines == 0);
+        assert_eq!(taken.as_ref().map(|taken| taken.rows.len()), text.map(|_| alone.rows));
+        if let Some(text) = text {
+            joined.push(b'\n');
+            joined.extend(text.strip_prefix('\u{feff}').unwrap_or(text).bytes());
+            has_all_times &= alone.counted_from.is_none();
+        }
+    }
+    // The others are counted by the lines of their own body.
+    if has_all_times {
+        assert_eq!(together.batches, database.pass(parser, &joined).batches);
     }
 }
 

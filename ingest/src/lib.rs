@@ -10,7 +10,7 @@
 //! | [`line_protocol`] | text to batches, plus the lines refused and why |
 //! | [`instants`] | nanoseconds for points that bring no time |
 //! | `parsers` | parsers that wait for the next body |
-//! | [`write`] | the journey: parse, agree on schema, route, propose, gather |
+//! | [`write`] | the journey: parse, agree on schema, route, propose, gather; of small bodies in bundles |
 //! | [`request_id`] | the number by which a request is found again |
 //! | `route` | batches to one part per shard |
 //! | [`answer`] | the words of errors, as each kind of client expects them |
@@ -54,7 +54,7 @@ pub use crate::metrics::Metrics;
 use crate::parsers::Parsers;
 use crate::refused::{RefusedLines, RefusedRow};
 pub use crate::request_id::{RequestId, RequestIds};
-use crate::write::Written;
+use crate::write::{Bundles, Written};
 
 /// How points are taken.
 #[derive(Clone)]
@@ -87,6 +87,7 @@ pub struct Ingest {
     pub(crate) started_at: Timestamp,
     pub(crate) ask_sql: OnceLock<AskSql>,
     pub(crate) parsers: Parsers,
+    pub(crate) bundles: Bundles,
     pub(crate) instants: Instants,
     refused: RefusedLines,
 }
@@ -106,6 +107,7 @@ impl Ingest {
             started_at: (options.clock)(),
             ask_sql: OnceLock::new(),
             parsers: Parsers::default(),
+            bundles: Bundles::default(),
             instants: Instants::default(),
             refused: RefusedLines::default(),
             options,

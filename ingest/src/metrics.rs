@@ -24,6 +24,8 @@ pub struct Metrics {
     pub(crate) overloaded: Counter,
     /// From the whole body to the known outcome.
     pub(crate) write_seconds: Histogram,
+    /// Bodies that were proposed together.
+    pub(crate) bundle_bodies: Histogram,
     admission: Admission,
 }
 
@@ -36,6 +38,7 @@ impl Metrics {
             overloaded: Counter::default(),
             // 50 µs to 26 s: a sync of a fast disk at the one end, a stalled shard at the other.
             write_seconds: Histogram::new(exponential_buckets(50e-6, 2.0, 20)),
+            bundle_bodies: Histogram::new(exponential_buckets(1.0, 2.0, 9)),
             admission,
         }
     }
@@ -56,6 +59,7 @@ impl Metrics {
             Unit::Seconds,
             self.write_seconds.clone(),
         );
+        registry.register("alluvium_ingest_bundle_bodies", "Small bodies that were proposed together", self.bundle_bodies.clone());
         registry.register_collector(Box::new(InFlight(self.admission.clone())));
     }
 

@@ -2,85 +2,7 @@
 
 mod node;
 
-use std::time::Duration;
-
-use cluster::peer::{PeerDoor, PeerSecurity, serve};
-use cluster::{MoveState, PeerOptions};
-use model::ShardId;
-use node::Node;
-use tokio::net::TcpListener;
-use tokio::sync::watch;
-
-/// Longer than a split takes.
-const PATIENCE: Duration = Duration::from_secs(60);
-
-/// Two nodes: one keeps the rows and decides, the other takes lines and hears of nothing while `held`, until it asks.
-struct Two {
-    storage: Node,
-    ingest: Node,
-    held: watch::Sender<bool>,
-}
-
-impl Two {
-    async fn start() -> Two {
-        let held = watch::Sender::new(false);
-        let [first, second] = [listener().await, listener().await];
-        let join = vec![first.local_addr().unwrap().to_string(), second.local_addr().unwrap().to_string()];
-        let storage = start(1, "storage", first, &join, Some(1), &held).await;
-        let ingest = start(2, "ingest", second, &join, None, &held).await;
-        Two { storage, ingest, held }
-    }
-
-    /// Has the node that takes lines know all of now and nothing of what is decided from here on.
-    async fn hold_news(&self) {
-        self.ingest.cluster.refresh().await.expect("the metadata is led");
-        self.held.send_replace(true);
-    }
-}
-
-async fn listener() -> TcpListener {
-    TcpListener::bind("127.0.0.1:0").await.expect("a free port")
-}
-
-async fn start(seed: u64, role: &str, listener: TcpListener, join: &[String], expect: Option<u32>, held: &watch::Sender<bool>) -> Node {
-    let door = PeerDoor::new(PeerSecurity::default());
-    let rpc = listener.local_addr().unwrap().to_string();
-    let answer = {
-        let (door, held) = (door.clone(), held.clone());
-        move |request: http::Request<hyper::body::Incoming>| {
-            let (door, held) = (door.clone(), held.clone());
-            async move {
-                let path = request.uri().path().to_owned();
-                if matches!(&*path, "/peer/v1/metadata/read" | "/peer/v1/metadata/decide") {
-                    held.send_replace(false);
-                }
-                let answer = door.answer(request).await;
-                if path.starts_with("/peer/v1/metadata/after/") {
-                    held.subscribe().wait_for(|held| !held).await.expect("this closure has a sender");
-                }
-                answer
-            }
-        }
-    };
-    let (closing, closed) = watch::channel(false);
-    let knows_secret = door.clone();
-    tokio::spawn(async move {
-        serve::serve(listener, None, knows_secret, 100, answer, closed).await;
-        drop(closing);
-    });
-    let peers = PeerOptions {
-        roles: role.parse().unwrap(),
-        http: role.to_owned(),
-        rpc,
-        join: join.to_vec(),
-        bootstrap_expect: expect,
-        replicas: None,
-        gone_after: cluster::GONE_AFTER,
-        kept_log_bytes: cluster::KEPT_LOG_BYTES,
-        door,
-    };
-    Node::start_among(seed, Some(peers), |_| {}).await
-}
+use node::two::Two;
 
 fn lines(devices: usize, fields: &str) -> String {
     (0..devices).map(|device| format!("cpu,device_id=d{device} {fields} 1\n")).collect()
@@ -128,13 +50,7 @@ async fn no_row_is_left_out_where_a_database_is_made_anew_while_a_shard_is_split
     let storage = &two.storage.cluster;
     storage.drop_database("d").await.unwrap();
     storage.create_database("d", None, None).await.unwrap();
-    let child = storage.split(ShardId(1), None).await.unwrap();
-    let is_split = async {
-        while !storage.moves().iter().any(|m| m.child == Some(child) && m.state == MoveState::Done) {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    tokio::time::timeout(PATIENCE, is_split).await.expect("the split ends");
+    two.split().await;
     two.ingest.stored("/write?db=d", &lines(DEVICES, "v=2,new=1")).await;
     assert_eq!(two.storage.rows("d", "cpu").await.len(), DEVICES);
 }

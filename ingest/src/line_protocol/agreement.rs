@@ -1,7 +1,7 @@
 //! The fast path and the general parser agree on every input.
 //!
 //! A parser that has been warmed by lines like the ones to come is compared with one whose fast path is off, on lines
-//! that are well formed, nearly well formed, and damaged.
+//! that are well formed, nearly well formed, and damaged. So is one that reads several bodies together.
 
 use proptest::prelude::*;
 
@@ -75,6 +75,17 @@ fn body() -> impl Strategy<Value = Vec<u8>> {
     prop::collection::vec(line(), 1..50).prop_map(|lines| lines.concat())
 }
 
+/// Mostly good, and often with half a line that the next body would make whole.
+fn small_body() -> impl Strategy<Value = Vec<u8>> {
+    let pieces = ["m s=\"open", "closed\" 1\n", "m s=\"a\nb\"\n", "m,device_id=d\\", "m f=1", "2", "\u{feff}", "# no point", "\r", "\n"];
+    let line = prop_oneof![
+        4 => "m,device_id=d[0-9] f=[0-9]( [0-9]{1,4})?\n".prop_map(String::into_bytes),
+        2 => prop::sample::select(pieces.to_vec()).prop_map(|piece| piece.as_bytes().to_vec()),
+        1 => line(),
+    ];
+    prop::collection::vec(line, 0..4).prop_map(|lines| lines.concat())
+}
+
 fn precision() -> impl Strategy<Value = Precision> {
     prop::sample::select(&[Precision::Nanosecond, Precision::Auto, Precision::Millisecond, Precision::Hour][..])
 }
@@ -118,6 +129,36 @@ proptest! {
         // Nor does it matter what the parser has learnt of a schema that is newer than the one at hand.
         database.schema = before;
         prop_assert_eq!(parser.parse(&body, &database.options()).unwrap(), general.parse(&body, &database.options()).unwrap());
+    }
+
+    #[test]
+    fn bodies_say_together_what_each_says_alone(bodies in prop::collection::vec((small_body(), precision(), any::<bool>()), 1..24), shards in 1..4u32) {
+        let mut database = Database { map: Some(ShardMap::even(shards)), cutoff: Some(Timestamp(0)), ..Database::default() };
+        let mut parser = Parser::new();
+        database.parse(&mut parser, b"m,device_id=d1 f=1,s=\"\"");
+        for (text, ..) in bodies.iter().filter(|(.., has_columns)| *has_columns) {
+            database.parse(&mut parser, text);
+        }
+        let bodies: Vec<Body<'_>> =
+            bodies.iter().zip(0..).map(|((text, precision, _), n)| Body { text, precision: *precision, arrival: Timestamp(n * 1_000) }).collect();
+        let together = parser.parse_bundle(&bodies, &database.options());
+        let mut batches = Vec::new();
+        for (body, taken) in bodies.iter().zip(&together.taken) {
+            let options = ParseOptions { precision: body.precision, arrival: body.arrival, ..database.options() };
+            let alone = Parser::without_fast_path().parse(body.text, &options).unwrap();
+            prop_assert_eq!(&alone, &parser.parse(body.text, &options).unwrap(), "a bundle leaves nothing behind");
+            prop_assert_eq!(taken.is_some(), alone.rows > 0 && alone.refused_lines == 0 && std::str::from_utf8(body.text).is_ok());
+            let Some(taken) = taken else { continue };
+            let mut owners = [together.owners[taken.rows.clone()].to_vec(), alone.batches.iter().flat_map(|b| vec![b.owner; b.batch.rows()]).collect()];
+            owners.iter_mut().for_each(|owners| owners.sort_unstable());
+            prop_assert_eq!((&owners[0], taken.counted_from), (&owners[1], alone.counted_from));
+            batches.extend(alone.batches);
+        }
+        let in_order = |mut batches: Vec<ParsedBatch>| {
+            batches.sort_by_key(|parsed| (parsed.batch.table, parsed.owner));
+            database.rows(&Parsed { batches, ..Parsed::default() })
+        };
+        prop_assert_eq!(in_order(together.batches), in_order(batches));
     }
 
     #[test]

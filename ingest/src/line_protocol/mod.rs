@@ -8,10 +8,13 @@
 //! their tags; `general.rs` knows the whole grammar and takes every other line apart for `row.rs`. Both agree on every
 //! input. The grammar, sentence by sentence, is in `docs/line-protocol.md`.
 //!
+//! Small bodies are cheaper together: `bundle.rs`.
+//!
 //! It has no clock, does no IO, and agrees on nothing: that is its caller's business.
 
 #[cfg(test)]
 mod agreement;
+mod bundle;
 mod columns;
 mod general;
 mod numbers;
@@ -34,6 +37,7 @@ use cluster::ShardMap;
 use model::schema::NewColumn;
 use model::{DatabaseSchema, PointBatch, Timestamp};
 
+pub use self::bundle::{Body, ParsedBundle, Taken};
 pub use self::precision::Precision;
 pub use self::refused::{MAX_ORIGINAL_LINE_BYTES, RefusedKind, RefusedLine};
 
@@ -191,6 +195,8 @@ pub struct Parser {
     plain_tags: Vec<(u16, Range<usize>)>,
     /// The series of the next lines, looked up early.
     ahead: NextLines,
+    /// The position of the shard that the last row goes to.
+    owner_of_row: Option<u32>,
     parsed: Parsed,
     /// Whether every line goes the general way.
     general_only: bool,
@@ -280,13 +286,13 @@ impl Parser {
         }
     }
 
-    /// Reads the line `start..end` of the body the general way, whatever it is.
-    fn line(&mut self, body: &[u8], text: Option<&str>, start: usize, end: usize, line_number: usize, options: &ParseOptions<'_>) {
+    /// Reads the line `start..end` of the body the general way, whatever it is. Whether it holds a point or was meant to.
+    fn line(&mut self, body: &[u8], text: Option<&str>, start: usize, end: usize, line_number: usize, options: &ParseOptions<'_>) -> bool {
         let raw = &body[start..end];
         let raw = raw.strip_suffix(b"\r").unwrap_or(raw);
         let blanks = raw.iter().take_while(|&&b| is_blank(b)).count();
         if matches!(raw.get(blanks), None | Some(b'#')) {
-            return;
+            return false;
         }
         let trailing = raw.iter().rev().take_while(|&&b| is_blank(b)).count();
         let trimmed = start + blanks..start + raw.len() - trailing;
@@ -303,6 +309,7 @@ impl Parser {
         if let Err(refusal) = taken {
             self.refuse(raw, line_number, refusal);
         }
+        true
     }
 
     fn refuse(&mut self, raw: &[u8], line_number: usize, refusal: Refusal) {

@@ -283,6 +283,7 @@ impl Parser {
             part.builder.put(place, cell);
         }
         part.builder.end_row(number, time.0, self.bound.len());
+        self.owner_of_row = Some(part.owner);
     }
 
     /// The part of its table's rows that a series belongs to, if it has begun.

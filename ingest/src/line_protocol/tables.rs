@@ -75,7 +75,7 @@ impl Key {
 /// A table's rows of the body at hand that go to one shard.
 pub(super) struct Part {
     /// The shard's position in the map.
-    owner: u32,
+    pub(super) owner: u32,
     /// Where each of the table's columns stands in the builder, or [`Part::NOWHERE`].
     places: Vec<u32>,
     pub(super) builder: Builder,

@@ -55,7 +55,8 @@ impl Parser {
             series => (series, line.table, line.routing_hash),
         };
         let table = self.tables.get(table_number);
-        let part = table.part_of(options.owner(routing_hash));
+        let owner = options.owner(routing_hash);
+        let part = table.part_of(owner);
         let mut at = plain_fields(table, text, series_end + 1, &mut self.plain)?;
 
         let mut written_time = None;
@@ -89,6 +90,7 @@ impl Parser {
             None => self.place_of(series, table_number, options),
         };
         append(self.tables.get(table_number), place, time, &self.plain, text);
+        self.owner_of_row = Some(owner);
         Some(end)
     }
 

@@ -3,13 +3,18 @@
 // Each test program uses its own part of this.
 #![allow(dead_code)]
 
+pub(crate) mod two;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 
 use arrow::util::pretty::pretty_format_batches;
 use cluster::{Clock, Cluster, ClusterOptions, PeerOptions};
+use ingest::request::WriteRequest;
+use ingest::write::Written;
 use ingest::{Ingest, IngestOptions};
 use model::Timestamp;
+use prometheus_client::registry::Registry;
 use serde_json::Value;
 use storage::disk::RealDisk;
 use storage::scan::arrow_schema;
@@ -161,6 +166,33 @@ impl Node {
 
     pub(crate) async fn write(&self, line: &str, body: &str) -> Answer {
         self.send(&format!("POST {line}"), &[], body.as_bytes()).await
+    }
+
+    /// Writes without a socket, by these parameters of InfluxDB 3. On a runtime of one thread, bodies that are begun together are a bundle.
+    pub(crate) async fn write_at_once(&self, parameters: &str, body: &str) -> Result<Written, ingest::Error> {
+        let request = WriteRequest::read("/api/v3/write_lp", parameters).expect("a path for writes").expect("a good request");
+        let mut admitted = self.ingest.admission().share();
+        admitted.hold(body.len() as u64)?;
+        self.ingest.write(&request, body.to_owned().into(), None, &mut admitted).await
+    }
+
+    /// How many bundles were proposed, and how many bodies they had.
+    pub(crate) fn bundles(&self) -> [usize; 2] {
+        ["count", "sum"].map(|what| self.figure(&format!("alluvium_ingest_bundle_bodies_{what}")))
+    }
+
+    /// Rows that its shards have stored, counted as often as they were written.
+    pub(crate) fn applied_rows(&self) -> usize {
+        self.figure("alluvium_applied_rows_total")
+    }
+
+    fn figure(&self, name: &str) -> usize {
+        let (mut registry, mut text) = (Registry::default(), String::new());
+        self.ingest.metrics().register(&mut registry);
+        self.cluster.metrics().register(&mut registry);
+        prometheus_client::encoding::text::encode(&mut text, &registry).expect("writing to memory");
+        let figure = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+        figure.expect("a figure").parse::<f64>().expect("a number") as usize
     }
 
     /// Writes what must be taken.

@@ -3,6 +3,10 @@
 //! Everything that can refuse a line comes before the first propose (docs/rules.md#8), so `accept_partial=false` is decided
 //! while nothing is stored. The answer is made of [`Applied`](cluster::Applied) values only: what has none is unknown, and
 //! unknown beats refused. A body is atomic per shard: nobody sees some of the rows that it brings to one, and no crash leaves some.
+//!
+//! Small bodies share the first try with others: `bundle.rs`.
+
+mod bundle;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,6 +20,8 @@ use model::schema::{DEFAULT_DATABASE, DEFAULT_ROUTING_TAG};
 use model::{DatabaseId, DatabaseSchema, ErrorKind, ShardId, Timestamp};
 use xxhash_rust::xxh3::Xxh3;
 
+use self::bundle::Bundled;
+pub(crate) use self::bundle::Bundles;
 use crate::Ingest;
 use crate::admission::Admitted;
 use crate::error::Error;
@@ -75,25 +81,52 @@ impl Ingest {
         admitted: &mut Admitted,
     ) -> Result<Written, Error> {
         let started = Instant::now();
-        let mut arrival = Arrival { at: (self.options.clock)(), counted_from: None };
-        let origin = key.map(|key| origin_of(request, key, &body));
+        let arrived = (self.options.clock)();
+        let bundled = match self.may_be_bundled(&body, key) {
+            true => self.write_bundled(request, body.clone(), arrived, admitted).await?,
+            false => None,
+        };
+        let written = match bundled {
+            Some(Bundled { left: Ok(left), taken, .. }) if left.is_empty() => {
+                Written { arrived, lines: taken.rows.len() as u64, refused_lines: 0, refused: Vec::new(), stored: true }
+            }
+            // Boxed: every small write would hold its room.
+            bundled => Box::pin(self.write_alone(request, &body, key, arrived, bundled, admitted)).await?,
+        };
+        self.metrics.observe(started.elapsed());
+        Ok(written)
+    }
+
+    /// Stores the points of a body in parts of their own: all, or those that its bundle has left.
+    async fn write_alone(
+        self: &Arc<Self>,
+        request: &WriteRequest<'_>,
+        body: &Bytes,
+        key: Option<&str>,
+        arrived: Timestamp,
+        bundled: Option<Bundled>,
+        admitted: &mut Admitted,
+    ) -> Result<Written, Error> {
+        let mut arrival = Arrival { at: arrived, counted_from: bundled.as_ref().and_then(|bundled| bundled.taken.counted_from) };
+        let origin = key.map(|key| origin_of(request, key, body));
         let known = self.cluster.catalog().database(&request.database).cloned();
-        let mut database = match known {
-            Some(database) => database,
+        let (mut rows, mut database) = match (bundled, known) {
+            // A dropped table may have been another body's: the metadata is not asked before this one's own parts say so.
+            (Some(Bundled { database, left, .. }), _) => (self.rows_left(&left?, &database).await?, database),
+            (None, Some(database)) => (Rows::All, database),
             // Boxed: it is seldom asked for, and every write would hold its room.
-            None => match Box::pin(self.refused_before_it_is_there(request, &body, &mut arrival, admitted)).await? {
+            (None, None) => match Box::pin(self.refused_before_it_is_there(request, body, &mut arrival, admitted)).await? {
                 Some(refused) => return Ok(refused),
-                None => self.database(&request.database).await?,
+                None => (Rows::All, self.database(&request.database).await?),
             },
         };
-        let mut rows = Rows::All;
         // The ranges that have stored a part under the request's key.
         let mut keyed: Vec<ShardRange> = Vec::new();
         for _ in 0..ROUTES {
             let map = self.cluster.shard_map();
             let known = database.id;
             let parsed;
-            (parsed, database) = self.parse_agreed(request, database, &map, &body, &mut arrival, admitted).await?;
+            (parsed, database) = self.parse_agreed(request, database, &map, body, &mut arrival, admitted).await?;
             if database.id != known {
                 // In another database of the same name devices have other places, and none of them has been stored.
                 rows = Rows::All;
@@ -119,21 +152,15 @@ impl Ingest {
             // A second part under the same key would be taken for a repeat of the first.
             let is_first =
                 |range: &ShardRange| !keyed[..before].iter().any(|stored| stored.start <= range.last && range.start <= stored.last);
-            let Left { moved, dropped } = self.propose(parts, |range| number.filter(|_| is_first(range)), arrival.at).await?;
-            if moved.is_empty() && dropped.is_empty() {
+            let left = self.propose(parts, |range| number.filter(|_| is_first(range)), arrival.at).await?;
+            if left.is_empty() {
                 written.stored = rows_parsed > 0;
-                self.metrics.observe(started.elapsed());
                 return Ok(written);
             }
-            if !moved.is_empty() && !self.cluster.wait_for_other_ranges(&moved, SPLIT_PATIENCE).await {
-                return Err(Error::Moving { shard: moved[0].shard });
-            }
-            let ranges = [&moved[..], &dropped].concat();
             let sent = keyed.split_off(before);
-            keyed.extend(sent.into_iter().filter(|range| !ranges.contains(range)));
-            let newest_table = database.tables.values().map(|table| table.id).max().expect("the parts were of some table");
-            rows = Rows::In { ranges, newest_table };
-            if !dropped.is_empty() {
+            keyed.extend(sent.into_iter().filter(|range| left.ranges().all(|left| left != range)));
+            rows = self.rows_left(&left, &database).await?;
+            if !left.dropped.is_empty() {
                 // This node had not heard of it yet.
                 Box::pin(self.cluster.refresh()).await?;
                 let before = std::mem::replace(&mut database, self.database(&request.database).await?);
@@ -146,6 +173,15 @@ impl Ingest {
             Rows::In { ranges, .. } => Err(Error::Moving { shard: ranges[0].shard }),
             Rows::All => Err(Error::SchemaMoving { database: database.name.to_string() }),
         }
+    }
+
+    /// The rows, parsed with `database`, that are to be routed again, once this node knows the map to route them by.
+    async fn rows_left(&self, left: &Left, database: &DatabaseSchema) -> Result<Rows, Error> {
+        if !left.moved.is_empty() && !self.cluster.wait_for_other_ranges(&left.moved, SPLIT_PATIENCE).await {
+            return Err(Error::Moving { shard: left.moved[0].shard });
+        }
+        let newest_table = database.tables.values().map(|table| table.id).max().expect("the parts were of some table");
+        Ok(Rows::In { ranges: left.ranges().cloned().collect(), newest_table })
     }
 
     /// What is said of a body of which nothing would be stored in a database that is not there: it does not come to be by that.
@@ -302,7 +338,21 @@ impl Ingest {
         arrival: Arrival,
         admitted: &Admitted,
     ) -> Result<Parsed, Error> {
-        let options = ParseOptions {
+        let options = ParseOptions { admitted: Some(admitted), ..self.parse_options(precision, database, map, arrival) };
+        let mut parser = self.parsers.take(database.id);
+        let parsed = parser.parse(body, &options);
+        self.parsers.give_back(database.id, parser);
+        parsed
+    }
+
+    fn parse_options<'a>(
+        &'a self,
+        precision: Precision,
+        database: &'a Arc<DatabaseSchema>,
+        map: &'a ShardMap,
+        arrival: Arrival,
+    ) -> ParseOptions<'a> {
+        ParseOptions {
             precision,
             arrival: arrival.counted_from.unwrap_or(arrival.at),
             instants: arrival.counted_from.is_none().then_some(&self.instants),
@@ -314,12 +364,8 @@ impl Ingest {
                 ..LineLimits::default()
             },
             map: Some(map),
-            admitted: Some(admitted),
-        };
-        let mut parser = self.parsers.take(database.id);
-        let parsed = parser.parse(body, &options);
-        self.parsers.give_back(database.id, parser);
-        parsed
+            admitted: None,
+        }
     }
 
     /// Proposes the parts to their shards, all at once. Gives the ranges whose rows are not stored. `number` gives that of a request
@@ -383,6 +429,7 @@ fn nothing_stored(arrived: Timestamp, parsed: &Parsed) -> Written {
 }
 
 /// A part that waits for its answer.
+#[derive(Clone)]
 struct Sent {
     range: ShardRange,
     /// Rows that its shard has to have stored under the number of a request with a key.
@@ -396,6 +443,16 @@ struct Left {
     moved: Vec<ShardRange>,
     /// By a new catalog.
     dropped: Vec<ShardRange>,
+}
+
+impl Left {
+    fn ranges(&self) -> impl Iterator<Item = &ShardRange> {
+        self.moved.iter().chain(&self.dropped)
+    }
+
+    fn is_empty(&self) -> bool {
+        self.moved.is_empty() && self.dropped.is_empty()
+    }
 }
 
 /// What must be sent again; an error if there was any, one that may pass before one that stays.
@@ -424,9 +481,10 @@ fn gather(answers: impl IntoIterator<Item = (Sent, cluster::Result<Applied>)>) -
             worst = Some(error);
         }
     }
-    match (worst, left.moved.iter().chain(&left.dropped).next()) {
+    let first_left = left.ranges().next().map(|range| range.shard);
+    match (worst, first_left) {
         // Rows that were never stored are sent again first: whoever is refused throws the body away.
-        (Some(Error::AnsweredBefore), Some(range)) => Err(Error::Moving { shard: range.shard }),
+        (Some(Error::AnsweredBefore), Some(shard)) => Err(Error::Moving { shard }),
         (worst, _) => worst.map_or(Ok(left), Err),
     }
 }
