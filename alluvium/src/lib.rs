@@ -16,14 +16,13 @@
 //! | [`client`] | the little HTTP client of the commands |
 //! | [`operate`] | what an operator asks of a running cluster |
 //! | [`print`] | rows as a table for eyes |
-//! | [`allocator`], `open_files` | what the process asks of the system: memory, how many files and connections |
+//! | [`system`], `open_files` | what the process asks of the system: memory, cores, how many files and connections |
 //! | [`exit`] | how a command ends: the exit codes |
 //! | [`commands`] | one file per command: flags, work, printing |
 
 // A connection's future holds those of all that a request may wait for, down to a raft group's end: more than 128 types deep.
 #![recursion_limit = "256"]
 
-pub mod allocator;
 pub mod client;
 pub mod commands;
 pub mod config;
@@ -36,6 +35,7 @@ pub mod operate;
 pub mod print;
 pub mod shards;
 mod starting;
+pub mod system;
 pub mod telemetry;
 pub mod tls;
 pub mod tokens;

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use alluvium::allocator::Allocator;
+use alluvium::system::Allocator;
 
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;

@@ -32,11 +32,10 @@ pub(super) const PARENT: &str = "ALLUVIUM_DEV_PARENT";
 
 pub(super) fn run(args: &ServeArgs, argv: &[OsString]) -> anyhow::Result<()> {
     end_with_parent()?;
-    crate::allocator::give_up_huge_pages();
+    crate::system::give_up_huge_pages();
     let loaded = config::load(&super::command_line(), argv, &["serve"], args.config.as_deref())?;
     refuse_a_search_for_nobody(&loaded.settings)?;
-    let give_way = || storage::urgency::Urgency::OneAtATime.take();
-    let runtime = tokio::runtime::Builder::new_multi_thread().thread_name("alluvium").on_thread_start(give_way).enable_all().build()?;
+    let runtime = crate::listen::threads::runtime()?;
     let traces = {
         let _inside = runtime.enter();
         Traces::to_collector()

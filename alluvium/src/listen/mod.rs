@@ -20,6 +20,7 @@ mod refuse;
 pub mod routes;
 mod socket;
 mod spares;
+pub(crate) mod threads;
 
 use std::convert::Infallible;
 use std::io;
@@ -243,6 +244,7 @@ impl Connection {
         let _open = self.doors.metrics.opened();
         let activity = self.activity.clone();
         let answer = service_fn(|request| {
+            threads::note_request();
             let (doors, under_way) = (self.doors.clone(), activity.began(request_is_http2(&request)));
             let Limits { body_bytes: bytes, body_window: window, body: whole, .. } = self.limits;
             let (pace, beyond) = (Pace { bytes, window, whole }, self.beyond);

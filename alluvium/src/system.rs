@@ -1,9 +1,10 @@
-//! The program's memory: mimalloc, which tells queries what they hold and gets no huge pages. The only file with `unsafe`.
+//! All of the program's `unsafe`, behind safe names: mimalloc, which tells queries what they hold, and the system calls for huge pages and
+//! a thread's cores.
 
 #![allow(unsafe_code)]
 
 use std::alloc::{GlobalAlloc, Layout};
-use std::ptr;
+use std::{io, ptr};
 
 use mimalloc::MiMalloc;
 use query::memory::heap::{self, Tag};
@@ -94,6 +95,50 @@ pub(crate) fn give_up_huge_pages() {
     let _ = unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, 1 as libc::c_ulong, none, none, none) };
 }
 
+/// Some of the machine's cores: a bit for each of as many as glibc knows.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Cores([libc::c_ulong; size_of::<libc::cpu_set_t>() / size_of::<libc::c_ulong>()]);
+
+impl Cores {
+    /// Those that the calling thread may run on. An error: the machine has more than this can tell.
+    pub(crate) fn of_this_thread() -> io::Result<Cores> {
+        Cores::of(0)
+    }
+
+    /// The same of the process's first thread, which stands for it to `taskset` and the like.
+    pub(crate) fn of_the_process() -> io::Result<Cores> {
+        Cores::of(std::process::id().cast_signed())
+    }
+
+    fn of(thread: libc::pid_t) -> io::Result<Cores> {
+        let mut cores = Cores::default();
+        // SAFETY: sched_getaffinity(2) writes no more bytes than it is told there are, and any bits are a value.
+        let failed = unsafe { libc::sched_getaffinity(thread, size_of_val(&cores.0), cores.0.as_mut_ptr().cast()) } != 0;
+        if failed { Err(io::Error::last_os_error()) } else { Ok(cores) }
+    }
+
+    /// Makes them the calling thread's. An error: it may have none of them.
+    pub(crate) fn take(&self) -> io::Result<()> {
+        // SAFETY: sched_setaffinity(2) reads no more bytes than it is told there are.
+        let failed = unsafe { libc::sched_setaffinity(0, size_of_val(&self.0), self.0.as_ptr().cast()) } != 0;
+        if failed { Err(io::Error::last_os_error()) } else { Ok(()) }
+    }
+
+    /// How many they are.
+    pub(crate) fn count(&self) -> usize {
+        self.0.iter().map(|word| word.count_ones() as usize).sum()
+    }
+
+    /// One of them alone, counted from 0.
+    pub(crate) fn nth(&self, n: usize) -> Option<Cores> {
+        let all = (0..self.0.len()).flat_map(|word| (0..libc::c_ulong::BITS).map(move |bit| (word, 1 << bit)));
+        let (word, bit) = all.filter(|&(word, bit)| self.0[word] & bit != 0).nth(n)?;
+        let mut one = Cores::default();
+        one.0[word] = bit;
+        Some(one)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -120,6 +165,14 @@ mod tests {
                 Allocator.dealloc(block, layout);
             }
         }
+    }
+
+    #[test]
+    fn cores_are_counted_over_their_gaps() {
+        let of = |first, second| Cores(std::array::from_fn(|word| [first, second, 0][word.min(2)]));
+        let cores = of(0b1010, 0b100);
+        assert_eq!(cores.count(), 3);
+        assert_eq!([0, 1, 2, 3].map(|n| cores.nth(n)), [Some(of(0b10, 0)), Some(of(0b1000, 0)), Some(of(0, 0b100)), None]);
     }
 
     #[test]
