@@ -85,16 +85,19 @@ fn a_log_whose_truncation_was_interrupted_is_read_as_the_next_start_leaves_it() 
         let disk = FaultyDisk::new(failing);
         let (mut wal, _) = open(&disk).unwrap();
         append_synced(&mut wal, &records(0..20, 900));
-        disk.fail_from(disk.ios() + failing, ErrorKind::Other);
+        disk.fail_from(failing, ErrorKind::Other);
         let truncated = wal.truncate(LogIndex(11));
         drop(wal);
-        let disk = disk.kill();
+        // Not a kill: after a failed sync a survey would read from the cache what a start does not find on the device.
+        let disk = disk.power_loss(failing);
         let log = survey(&disk, Path::new(DIR)).unwrap();
-        assert!(log.damage.is_none(), "failing at {failing}: {:?}", log.damage);
+        let is_a_torn_slot = |damage: &storage::Error| damage.to_string().contains("a start mends it");
+        assert!(log.damage.as_ref().is_none_or(is_a_torn_slot), "failing at {failing}: {:?}", log.damage);
         let seen = log.records(&disk).unwrap();
         let (wal, opened) = open(&disk).unwrap();
         assert_eq!(seen, all(&wal, &opened), "failing at {failing}");
         if truncated.is_ok() {
+            assert!(failing > 1, "no truncation was interrupted");
             return assert_eq!(seen.len(), 11);
         }
     }

@@ -40,13 +40,14 @@ fn a_manifest_that_is_believed_stays_when_the_power_goes() {
         save_a_flush(0).unwrap();
         let edit = Entry::Manifest(flushed(&[&shard], 3, &write(3, 1, &rows("d1", 0..3, 3))));
         apply(&shard, 5, &edit);
-        disk.fail_from(disk.ios() + failing, std::io::ErrorKind::Other);
+        disk.fail_from(failing, std::io::ErrorKind::Other);
         let saved = shard.tidy();
         drop(shard);
         let disk = disk.kill();
         let believed = open_on(&disk, 1).unwrap().flushed().0;
         assert_eq!(open_on(&disk.power_loss(failing), 1).unwrap().flushed().0, believed, "failing at {failing}");
         if saved.is_ok() {
+            assert!(failing > 1, "no save was interrupted");
             return assert_eq!(believed, Some((Term(1), LogIndex(4))));
         }
     }
