@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use super::{Disk, Folder, ReadAt, Segment, WriteFile};
+use super::{BLOCK_BYTES, Disk, Folder, ReadAt, Segment, WriteFile};
 
 /// What a power loss keeps or loses as a whole.
 const BLOCK: usize = 512;
@@ -66,6 +66,8 @@ struct Content {
     durable: Vec<u8>,
     /// Blocks that differ from `durable`, or may.
     dirty: BTreeSet<usize>,
+    /// Whether these may still be in the memory of the process, as those of a segment.
+    is_held_back: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -161,18 +163,21 @@ impl FaultyDisk {
         }
     }
 
-    /// The disk as it is found after the process was killed: everything that was stored is there.
+    /// The disk as it is found after the process was killed: everything that was stored is there, but for some end of what
+    /// segments have not synced.
     pub fn kill(&self) -> FaultyDisk {
         let state = self.state.lock();
         let mut random = state.random.clone();
-        let random = SmallRng::seed_from_u64(random.random());
+        let mut random = SmallRng::seed_from_u64(random.random());
+        let mut files = state.files.clone();
+        files.values_mut().for_each(|content| lose_held_back(content, &mut random));
         FaultyDisk {
             state: Arc::new(Mutex::new(State {
                 random,
                 names: state.names.clone(),
                 durable_names: state.durable_names.clone(),
                 name_changes: state.name_changes.clone(),
-                files: state.files.clone(),
+                files,
                 next_file: state.next_file,
                 ios: 0,
                 fault: None,
@@ -204,7 +209,7 @@ impl FaultyDisk {
     pub fn set_bytes(&self, path: &Path, bytes: Vec<u8>) {
         let mut state = self.state.lock();
         let id = state.names[path];
-        state.files.insert(id, Content { durable: bytes.clone(), now: bytes, dirty: BTreeSet::new() });
+        state.files.insert(id, Content { durable: bytes.clone(), now: bytes, ..Content::default() });
     }
 
     /// Turns one bit of a file over, as rot does.
@@ -235,7 +240,19 @@ fn survivor(content: &Content, luck: f64, random: &mut SmallRng) -> Content {
             bytes[start..end].copy_from_slice(&content.now[start..end]);
         }
     }
-    Content { durable: bytes.clone(), now: bytes, dirty: BTreeSet::new() }
+    Content { durable: bytes.clone(), now: bytes, ..Content::default() }
+}
+
+/// Takes back the unsynced blocks from one of them on, or none, where a process may have held them back.
+fn lose_held_back(content: &mut Content, random: &mut SmallRng) {
+    if std::mem::take(&mut content.is_held_back) {
+        let unsynced = content.dirty.len();
+        let lost = [0, random.random_range(0..=unsynced), unsynced][random.random_range(0..3)];
+        for block in std::iter::from_fn(|| content.dirty.pop_last()).take(lost) {
+            let bytes = block * BLOCK..((block + 1) * BLOCK).min(content.durable.len());
+            content.now[bytes.clone()].copy_from_slice(&content.durable[bytes]);
+        }
+    }
 }
 
 fn apply(names: &mut BTreeMap<PathBuf, FileId>, change: &NameChange) {
@@ -576,7 +593,13 @@ impl Segment for FaultySegment {
         if bytes.is_empty() {
             return Ok(());
         }
-        self.state.lock().write(self.id, offset, bytes)
+        // With the zeros that may follow it.
+        let mut blocks = bytes.to_vec();
+        blocks.resize((offset + bytes.len()).next_multiple_of(BLOCK_BYTES).min(self.len as usize) - offset, 0);
+        let mut state = self.state.lock();
+        state.write(self.id, offset, &blocks)?;
+        state.files.get_mut(&self.id).expect("an open file exists").is_held_back = true;
+        Ok(())
     }
 
     fn sync(&self, offset: u64, len: u64) -> io::Result<()> {
@@ -628,6 +651,19 @@ mod tests {
             }
         }
         assert!(kept > 0 && lost > 0 && named > 0 && unnamed > 0, "{kept} {lost} {named} {unnamed}");
+    }
+
+    #[test]
+    fn a_kill_takes_all_some_or_nothing_of_what_a_segment_has_not_synced() {
+        let left = |seed| {
+            let disk = FaultyDisk::new(seed);
+            let segment = disk.segment(Path::new("segment"), 1_024).unwrap();
+            segment.write_at(0, &[9; 100]).unwrap();
+            segment.sync(0, 100).unwrap();
+            segment.write_at(100, &[9; 900]).unwrap();
+            disk.kill().bytes(Path::new("segment")).iter().take_while(|byte| **byte == 9).count()
+        };
+        assert_eq!((0..100).map(left).collect::<BTreeSet<_>>(), BTreeSet::from([100, 512, 1_000]));
     }
 
     #[test]
