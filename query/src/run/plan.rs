@@ -40,6 +40,8 @@ impl Question {
         let plan = self.logical(session, sql).await?;
         limits::check_plan(&plan)?;
         allowed::check(&plan)?;
+        // DataFusion takes a query whose name stands in subqueries only for one that is not recursive.
+        refuse_recursion_from_outside(&plan)?;
         let plan = first_rows::for_each_key(plan, session)?;
         scope.declares_order.store(profits_from_order(&plan)?, Ordering::Relaxed);
         *scope.orders_used.lock() = orders_used(&plan)?;
@@ -99,11 +101,7 @@ impl Question {
 
     /// The one value that a plan gives.
     async fn answer(&self, scope: &Arc<Scope>, session: &SessionState, plan: LogicalPlan) -> Result<ScalarValue> {
-        if reads_its_recursion(&plan)? {
-            return Err(Error::sql(
-                "a subquery that stands for one value cannot read the WITH RECURSIVE query that it is in: join with that instead",
-            ));
-        }
+        refuse_recursion_from_outside(&plan)?;
         // Two are enough to know that it is not one.
         let plan = LogicalPlanBuilder::from(plan).limit(0, Some(2))?.build()?;
         let steps = session.create_physical_plan(&plan).await?;
@@ -175,8 +173,8 @@ fn orders_used(plan: &LogicalPlan) -> Result<BTreeMap<String, OrderUse>> {
     Ok(names)
 }
 
-/// Whether a part of a recursive query reads what the recursion has given so far, which is not there outside of it.
-fn reads_its_recursion(plan: &LogicalPlan) -> Result<bool> {
+/// Refuses a plan that reads what a recursion has given so far outside of it, where that is not there.
+fn refuse_recursion_from_outside(plan: &LogicalPlan) -> Result<()> {
     let mut found = false;
     plan.apply_with_subqueries(|step| {
         if let LogicalPlan::RecursiveQuery(_) = step {
@@ -186,7 +184,10 @@ fn reads_its_recursion(plan: &LogicalPlan) -> Result<bool> {
             .is_ok_and(|provider| (provider.as_ref() as &dyn std::any::Any).is::<CteWorkTable>()));
         Ok(if found { TreeNodeRecursion::Stop } else { TreeNodeRecursion::Continue })
     })?;
-    Ok(found)
+    match found {
+        true => Err(Error::sql("a subquery cannot read the WITH RECURSIVE query that it is in: join with that instead")),
+        false => Ok(()),
+    }
 }
 
 /// The one statement of the text.
