@@ -88,6 +88,19 @@ def test_the_shell_knows_the_words_that_newcomers_type(server, tmp_path):
         os.close(terminal.fd)
 
 
+def test_sigterm_leaves_the_terminal_as_it_was(server, tmp_path):
+    terminal = Terminal("sql", "--url", server.url, env={"XDG_STATE_HOME": str(tmp_path)})
+    try:
+        terminal.wait("alluvium> ")
+        terminal.process.terminate()
+        assert terminal.process.wait(PATIENCE_S) == 130
+        terminal.wait("\x1b[?2004l")
+        terminal.wait_for_mode(lambda mode: mode & termios.ECHO and mode & termios.ICANON)
+    finally:
+        terminal.process.kill()
+        os.close(terminal.fd)
+
+
 def test_a_pasted_tab_stays_one_and_the_history_is_private_and_outlasts_a_kill(server, tmp_path):
     terminal = Terminal("sql", "--url", server.url, env={"XDG_STATE_HOME": str(tmp_path)})
     statement = "SELECT\t1111 * ascii('\t') AS n;"

@@ -15,7 +15,9 @@ use reedline::{
     ColumnarMenu, DefaultHinter, Emacs, FileBackedHistory, KeyCode, KeyModifiers, MenuBuilder, Prompt, PromptEditMode, PromptHistorySearch,
     Reedline, ReedlineEvent, ReedlineMenu, Signal, ValidationResult, Validator, default_emacs_keybindings,
 };
+use rustix::termios::{OptionalActions, tcgetattr, tcsetattr};
 use tokio::runtime::Runtime;
+use tokio::signal::unix::{SignalKind, signal};
 
 use super::ask::{Look, ask, rows_of};
 use super::completion::{Names, Offer, refresh};
@@ -25,6 +27,8 @@ use crate::client::Client;
 use crate::exit::Exit;
 
 const HISTORY_LINES: usize = 10_000;
+/// Tells a terminal to mark what is pasted no more.
+const NO_BRACKETED_PASTE: &str = "\x1b[?2004l";
 
 const HELP: &str = "  SELECT …;          runs when the line ends with ;
   \\d                 tables of this database
@@ -54,6 +58,7 @@ enum Next {
 }
 
 pub(super) fn run(runtime: &Runtime, client: Client, format: Format) -> anyhow::Result<()> {
+    end_cleanly_when_told(runtime)?;
     let mut held = Held::begin();
     let names: Names = Arc::new(RwLock::new(Vec::new()));
     // The first question also tells whether anybody is there.
@@ -84,6 +89,22 @@ pub(super) fn run(runtime: &Runtime, client: Client, format: Format) -> anyhow::
             _ => {}
         }
     }
+}
+
+/// Has SIGTERM leave the terminal as it is now. It ends the process from the side: the prompt waits for nothing but keys.
+fn end_cleanly_when_told(runtime: &Runtime) -> std::io::Result<()> {
+    let _inside = runtime.enter();
+    let (modes, mut told) = (tcgetattr(std::io::stdin())?, signal(SignalKind::terminate())?);
+    runtime.spawn(async move {
+        if told.recv().await.is_some() {
+            // The terminal may be gone, or take nothing: the end does not wait for it.
+            let _ = tcsetattr(std::io::stdin(), OptionalActions::Now, &modes);
+            let written = tokio::task::spawn_blocking(|| writeln!(std::io::stderr(), "{NO_BRACKETED_PASTE}"));
+            let _ = tokio::time::timeout(Duration::from_secs(1), written).await;
+            std::process::exit(Exit::Interrupted.code().into());
+        }
+    });
+    Ok(())
 }
 
 impl Shell<'_> {
