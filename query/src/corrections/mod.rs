@@ -25,7 +25,7 @@
 //! | `distinct_ways` | `bit_xor`, `array_agg` and `string_agg` with `DISTINCT` |
 //! | `ranges` | `RANGE` by a number without a unit, or over what it cannot count with |
 //! | `struct_extremes` | the least and the greatest of structs with a field that is NULL |
-//! | `ordered_once`, `other_rows`, `null_keys` | an order that says a thing twice; `lead` and `lag` with `IGNORE NULLS`; `RANGE` where the order is NULL |
+//! | `ordered_once`, `other_rows`, `null_keys` | an order that says a thing twice, or does not matter; `lead` and `lag` with `IGNORE NULLS`; `RANGE` where the order is NULL |
 //! | `computed_keys` | an order by what it cannot reason about, which it refuses |
 //! | `distinct_texts`, `kept_texts` | memory that it takes for the texts of many groups and does not count |
 //! | `ordered_lists` | memory that it counts again for each list or struct in an ordered `array_agg` |

@@ -2,6 +2,9 @@
 //!
 //! DataFusion makes an aggregate of `DISTINCT ON`, and one with an order panics where a value stands twice in it
 //! (datafusion-functions-aggregate 55.2, `first_last`).
+//!
+//! An aggregate that is the same in any order loses all of it. DataFusion would hand it the keys as more arguments:
+//! `count(v ORDER BY x)` leaves out rows without an `x`, and `avg` panics.
 
 use datafusion::common::config::ConfigOptions;
 use datafusion::common::tree_node::{Transformed, TreeNode};
@@ -12,6 +15,9 @@ use datafusion::logical_expr::{Distinct, Expr, ExprSchemable, LogicalPlan, SortE
 use datafusion::optimizer::{AnalyzerRule, ApplyOrder, OptimizerConfig, OptimizerRule};
 
 use crate::expressions::changed;
+
+/// Aggregates whose answer depends on an ORDER BY in their parentheses.
+const ORDERED: [&str; 5] = ["array_agg", "string_agg", "first_value", "last_value", "nth_value"];
 
 /// The rule.
 #[derive(Debug)]
@@ -55,7 +61,10 @@ fn ordered_once(step: LogicalPlan) -> Result<Transformed<LogicalPlan>> {
     changed(step, |e| {
         e.transform_up(|part| match part {
             Expr::AggregateFunction(mut call) => {
-                let is_changed = without_repeats(&mut call.params.order_by, &schema);
+                let is_changed = match ORDERED.contains(&call.func.name()) || call.func.supports_within_group_clause() {
+                    true => without_repeats(&mut call.params.order_by, &schema),
+                    false => !std::mem::take(&mut call.params.order_by).is_empty(),
+                };
                 Ok(Transformed::new_transformed(Expr::AggregateFunction(call), is_changed))
             }
             other => Ok(Transformed::no(other)),
