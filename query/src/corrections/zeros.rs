@@ -9,11 +9,14 @@
 //! Sorts and windows tell the two apart, too: `PARTITION BY round(celsius)` would have two partitions at freezing. Their keys get 0 added,
 //! and so do the values of aggregates with DISTINCT.
 
+use std::collections::HashSet;
+
 use datafusion::arrow::datatypes::DataType;
 use datafusion::common::config::ConfigOptions;
 use datafusion::common::tree_node::{Transformed, TreeNode};
 use datafusion::common::{DFSchema, Result, ScalarValue};
 use datafusion::logical_expr::expr::{AggregateFunction, InList, WindowFunctionParams};
+use datafusion::logical_expr::utils::find_aggregate_exprs;
 use datafusion::logical_expr::{BinaryExpr, Expr, ExprSchemable, LogicalPlan, Operator, lit};
 use datafusion::optimizer::optimizer::ApplyOrder;
 use datafusion::optimizer::{AnalyzerRule, OptimizerConfig, OptimizerRule};
@@ -65,13 +68,45 @@ impl AnalyzerRule for OneZeroInKeys {
             Ok(Transformed::new_transformed(part, is_changed))
         })?;
         let plan = plan.transform_up_with_subqueries(|mut step| {
-            let LogicalPlan::Sort(sort) = &mut step else { return Ok(Transformed::no(step)) };
-            // Rows that the last key finds equal may come in any order.
-            let is_changed = add_zero(sort.expr.iter_mut().rev().skip(1).map(|key| &mut key.expr), sort.input.schema());
-            Ok(Transformed::new_transformed(step, is_changed))
+            match &mut step {
+                LogicalPlan::Sort(sort) => {
+                    // Rows that the last key finds equal may come in any order.
+                    let is_changed = add_zero(sort.expr.iter_mut().rev().skip(1).map(|key| &mut key.expr), sort.input.schema());
+                    Ok(Transformed::new_transformed(step, is_changed))
+                }
+                LogicalPlan::Aggregate(aggregate) => {
+                    let (keys, schema) = (keys_before_others(&aggregate.aggr_expr), aggregate.input.schema().clone());
+                    if keys.is_empty() {
+                        Ok(Transformed::no(step))
+                    } else {
+                        changed(step, |e| e.transform_up(|part| Ok(with_zero_at(part, &keys, &schema))))
+                    }
+                }
+                _ => Ok(Transformed::no(step)),
+            }
         })?;
         Ok(plan.data)
     }
+}
+
+/// What any of these aggregates is ordered by before something else.
+fn keys_before_others(aggregates: &[Expr]) -> HashSet<Expr> {
+    let orders = find_aggregate_exprs(aggregates).into_iter().filter_map(|call| match call {
+        Expr::AggregateFunction(call) => Some(call.params.order_by),
+        _ => None,
+    });
+    orders.flat_map(|order| order.into_iter().rev().skip(1)).map(|key| key.expr).collect()
+}
+
+/// Such a key gets its zero where it is the last one, too: one sort must serve all aggregates.
+fn with_zero_at(mut part: Expr, keys: &HashSet<Expr>, schema: &DFSchema) -> Transformed<Expr> {
+    let is_changed = match &mut part {
+        Expr::AggregateFunction(AggregateFunction { params, .. }) if !params.distinct => {
+            add_zero(params.order_by.iter_mut().map(|key| &mut key.expr).filter(|key| keys.contains(&**key)), schema)
+        }
+        _ => false,
+    };
+    Transformed::new_transformed(part, is_changed)
 }
 
 /// The rule for aggregates with DISTINCT. It comes after the one that makes groups of such values: these can go to the disk, know one zero
