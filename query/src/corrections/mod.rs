@@ -16,7 +16,7 @@
 //! | `first_rows` | `LIMIT` in such a subquery, which it refuses |
 //! | `short_texts` | the length of a text that something is cast to, which it reads over |
 //! | `lossy_casts` | casts that cut something off, which it leaves out of a comparison |
-//! | `window_limits` | rows that a `LIMIT` would keep from a window |
+//! | `window_limits`, `distinct_limits` | rows that a `LIMIT` would keep from a window; one above a `DISTINCT` of rows in order |
 //! | `skipped`, `zeros`, `patterns`, `sides` | rows that `OFFSET`, `IN`, `~` and `5 = x` would miss |
 //! | `whole_numbers`, `whole_sums`, `span_sums`, `distinct_sums` | `+`, `-`, `*` and `sum` of integers, `sum` and `avg` of spans, which never wrap |
 //! | `decimals`, `one_nan`, `extremes` | floats: beside decimals, NaN, the greatest of a group |
@@ -55,6 +55,7 @@ pub(crate) mod windows;
 
 mod computed_keys;
 mod decimals;
+mod distinct_limits;
 mod distinct_sums;
 mod distinct_texts;
 mod distinct_ways;
@@ -174,6 +175,7 @@ pub(crate) fn physical_rules() -> Vec<Arc<dyn PhysicalOptimizerRule + Send + Syn
     rules.insert(0, Arc::new(window_limits::LimitsAboveWindows));
     rules.insert(0, Arc::new(forget::Forgetting));
     rules.push(Arc::new(null_keys::NullKeys));
+    rules.push(Arc::new(distinct_limits::DistinctLimits));
     rules
 }
 

@@ -13,7 +13,6 @@
 //! | `propagate_empty_relation` | of the one part that is left of a UNION it took the columns by their bare names, which a filter above took for those of another table |
 //! | `FilterPushdown` | left out: it knew columns by their names, and took the time of one table for that of another |
 //! | `LimitAggregation` | it looked for NaN, which equals nothing, among the groups that it kept, and gave it the place of any other value; and made room for ten times as many as a limit allows; it kept groups from a window, and knew columns by their names |
-//! | `LimitedDistinctAggregation` | it gave DISTINCT a limit before the sorts of windows were there, and with both it fails |
 //! | `ProjectionPushdown` | what is asked of some rows was computed for all: `a / b` below the filter `b > 0` |
 //! | `LimitPushdown` | a sort that knows its limit keeps as many rows in memory, and cannot put them on disk |
 
@@ -87,7 +86,6 @@ pub(crate) fn physical_rules() -> Vec<PhysicalRule> {
     for rule in &mut rules {
         let careful: PhysicalRule = match rule.name() {
             "LimitAggregation" => Arc::new(FewGroups { rule: rule.clone() }),
-            "LimitedDistinctAggregation" => Arc::new(WithoutWindows { rule: rule.clone() }),
             "ProjectionPushdown" => Arc::new(ComputedAbove { rule: rule.clone() }),
             "LimitPushdown" => Arc::new(FewKept { rule: rule.clone() }),
             _ => continue,
@@ -239,26 +237,6 @@ fn reuses_a_name(projection: &ProjectionExec) -> bool {
         }
     }
     true
-}
-
-/// A rule for plans that have no window.
-#[derive(Debug)]
-struct WithoutWindows {
-    rule: PhysicalRule,
-}
-
-impl PhysicalOptimizerRule for WithoutWindows {
-    fn name(&self) -> &str {
-        self.rule.name()
-    }
-
-    fn schema_check(&self) -> bool {
-        self.rule.schema_check()
-    }
-
-    fn optimize(&self, plan: Arc<dyn ExecutionPlan>, config: &ConfigOptions) -> Result<Arc<dyn ExecutionPlan>> {
-        if plan.exists(|step| Ok(!windows_of(step).is_empty()))? { Ok(plan) } else { self.rule.optimize(plan, config) }
-    }
 }
 
 /// Projections that compute stay above what leaves rows out.

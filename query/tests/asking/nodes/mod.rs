@@ -22,13 +22,14 @@ use crate::node::{Node, stale};
 const HOUR: i64 = 3_600_000_000_000;
 
 /// Every shape of plan that is cut in another way.
-const QUESTIONS: [&str; 58] = [
+const QUESTIONS: [&str; 59] = [
     "SELECT count(*), sum(steps), min(time), max(celsius) FROM phone",
     "SELECT device_id, count(*) AS n, avg(celsius) AS c FROM phone GROUP BY device_id ORDER BY device_id",
     "SELECT os, time_bucket('6h', time) AS t, count(*) AS n, sum(steps) AS s FROM phone GROUP BY os, t ORDER BY os, t",
     "SELECT device_id, time, celsius FROM phone ORDER BY celsius DESC, device_id, time LIMIT 7",
     "SELECT device_id, time, celsius FROM phone ORDER BY time DESC, device_id LIMIT 5",
     "SELECT DISTINCT os FROM phone ORDER BY os",
+    "WITH q AS (SELECT device_id, steps FROM phone ORDER BY 2) SELECT count(*) AS n FROM (SELECT DISTINCT device_id FROM q LIMIT 2)",
     "SELECT steps, count(DISTINCT device_id) AS d, count(DISTINCT os) FILTER (WHERE celsius > 45) AS o FROM phone GROUP BY steps ORDER BY steps",
     "SELECT count(*) AS n FROM phone WHERE steps + 1 IN (SELECT x FROM (VALUES (1), (2)) t(x))",
     "SELECT count(*) AS n FROM phone JOIN (VALUES (1), (2)) t(x) ON steps = x WHERE device_id <> 'x' AND celsius < 25",
