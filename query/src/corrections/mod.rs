@@ -3,6 +3,7 @@
 //! | file | what is corrected |
 //! |---|---|
 //! | `using`, `natural`, `named_casts`, `same_names`, `aliases` | names that it would take for the wrong column, or for one of two |
+//! | `wildcards` | `t.*` of a table that FROM names with its database, which it refuses |
 //! | `ignored`, `windows` | clauses that it would read over |
 //! | `not_in`, `lists`, `forget` | what it would conclude wrongly where there is NULL: `NOT IN`, `ANY`, lists with columns, two lists for one value; outer joins, ROLLUP |
 //! | `zones`, `short_times`, `far_times`, `years`, `spans` | times: with a zone, in short, far away; how long a span is |
@@ -51,6 +52,7 @@ pub(crate) mod not_in;
 pub(crate) mod short_texts;
 pub(crate) mod span_products;
 pub(crate) mod using;
+pub(crate) mod wildcards;
 pub(crate) mod windows;
 
 mod computed_keys;

@@ -20,7 +20,7 @@ use futures::future::try_join_all;
 
 use super::{Question, parameters};
 use crate::corrections::natural::PlainNames;
-use crate::corrections::{aliases, first_rows, floats, ignored, named_casts, not_in, short_texts, using, windows};
+use crate::corrections::{aliases, first_rows, floats, ignored, named_casts, not_in, short_texts, using, wildcards, windows};
 use crate::dialect::Statements;
 use crate::distribute::placement::shards_of;
 use crate::distribute::{Course, gathered};
@@ -207,6 +207,7 @@ pub(crate) fn parse(session: &SessionState, sql: &str) -> Result<Statement> {
                 ignored::check(asked, session)?;
                 windows::write_out(asked)?;
                 crate::copies::check(asked)?;
+                wildcards::write_out(asked);
                 using::write_out(asked)?;
                 aliases::write_out(asked, session);
             }
