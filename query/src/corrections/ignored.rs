@@ -136,7 +136,12 @@ impl Visitor for Clauses<'_> {
         }
         let Expr::Function(call) = expression else { return ControlFlow::Continue(()) };
         let name = &call.name;
-        if name.0.iter().filter_map(|part| part.as_ident()).any(|part| part.value.starts_with("alluvium.")) {
+        if name
+            .0
+            .iter()
+            .filter_map(|part| part.as_ident())
+            .any(|part| part.value.split('.').next().is_some_and(|first| first.eq_ignore_ascii_case("alluvium")))
+        {
             return refuse(format!("{name} is for the plans that are made of statements, not for statements"), name.span());
         }
         if call.parameters != FunctionArguments::None {

@@ -131,6 +131,8 @@ async fn deep_and_huge_statements_are_refused_and_never_end_the_process() {
         doubling(|this, before| format!("c{this} (SELECT a.x FROM c{before} a, c{before} b)")),
         doubling(|this, before| format!("'c{this}' AS (SELECT a.x FROM 'c{before}' a, 'c{before}' b)")),
         doubling(|this, before| format!("c{this} AS (SELECT a.x FROM C{before} a, C{before} b)")),
+        "SELECT alluvium.length(1)".to_owned(),
+        "SELECT \"ALLUVIUM.length\"(1)".to_owned(),
         "SELECT \"alluvium.length\"(1)".to_owned(),
         format!("SELECT 1 GROUP BY CUBE({})", (0..20).map(|i| i.to_string()).collect::<Vec<_>>().join(", ")),
     ] {
