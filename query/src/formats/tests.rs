@@ -81,6 +81,14 @@ fn csv_writes_lists_as_text() {
 }
 
 #[test]
+fn csv_tells_the_texts_of_a_list_apart() {
+    let texts = Arc::new(StringViewArray::from(vec![Some("a, b"), Some(""), None, Some("null"), Some("हिंदी"), Some("\"")]));
+    let batch = RecordBatch::try_from_iter([("l", Arc::new(SingleRowListArrayBuilder::new(texts).build_list_array()) as _)]).unwrap();
+    let csv = String::from_utf8(Format::Csv.write(&batch.schema(), &[batch]).unwrap()).unwrap();
+    assert_eq!(csv.lines().nth(1).unwrap().replace("\"\"", "\""), r#""["a, b", "", null, "null", "हिंदी", "\""]""#);
+}
+
+#[test]
 fn csv_tells_an_empty_text_from_none() {
     let texts = || Arc::new(StringViewArray::from(vec![Some(""), None, Some("a b"), Some("\""), Some("x\ry")])) as ArrayRef;
     let nothing = Arc::new(NullArray::new(5)) as ArrayRef;

@@ -2,15 +2,17 @@
 //!
 //! A JSON row has every column; a missing value is `null`. CSV is PostgreSQL's: a missing value is nothing at all, an empty
 //! text is `""`, so that the two differ; a row of one missing value is thus an empty line. Values that CSV has no form for
-//! (lists, structs) are text. Times of any zone are written as the same instants in UTC.
+//! (lists, structs) are text, with their own texts as in JSON and `null` for what they lack. Times of any zone are written as the same instants in UTC.
 
+use std::fmt;
 use std::sync::Arc;
 
-use datafusion::arrow::array::{Array, RecordBatch};
+use datafusion::arrow::array::{Array, AsArray, RecordBatch, StringViewArray};
 use datafusion::arrow::compute::cast;
-use datafusion::arrow::datatypes::{DataType, FieldRef, Fields, Schema, SchemaRef, TimeUnit};
+use datafusion::arrow::datatypes::{DataType, Field, FieldRef, Fields, Schema, SchemaRef, TimeUnit};
+use datafusion::arrow::error::ArrowError;
 use datafusion::arrow::json::writer::{JsonArray, LineDelimited, WriterBuilder};
-use datafusion::arrow::util::display::{ArrayFormatter, FormatOptions};
+use datafusion::arrow::util::display::{ArrayFormatter, ArrayFormatterFactory, DisplayIndex, FormatOptions, FormatResult};
 
 use super::{Encoder, cannot};
 use crate::Result;
@@ -103,9 +105,11 @@ impl Encoder for Csv {
         let batch = &in_utc(batch, "CSV")?;
         check_times(batch)?;
         let options = FormatOptions::default().with_timestamp_format(Some(TIME_FORMAT)).with_timestamp_tz_format(Some(TIME_FORMAT));
+        let nested = options.clone().with_formatter_factory(Some(&JsonTexts)).with_null("null");
         let mut columns = Vec::with_capacity(batch.num_columns());
         for column in batch.columns() {
-            columns.push((column.logical_nulls(), ArrayFormatter::try_new(column, &options).map_err(|e| cannot("CSV", &e))?));
+            let options = if column.data_type().is_nested() { &nested } else { &options };
+            columns.push((column.logical_nulls(), ArrayFormatter::try_new(column, options).map_err(|e| cannot("CSV", &e))?));
         }
         for row in 0..batch.num_rows() {
             for (i, (nulls, values)) in columns.iter().enumerate() {
@@ -126,6 +130,34 @@ impl Encoder for Csv {
 
     fn finish(&mut self) -> Result<Vec<u8>> {
         Ok(self.header.take().unwrap_or_default())
+    }
+}
+
+/// Writes the texts within lists and structs. The library's own quotes are Rust's, which escape the marks of many scripts.
+#[derive(Debug)]
+struct JsonTexts;
+
+impl ArrayFormatterFactory for JsonTexts {
+    fn create_array_formatter<'a>(
+        &self,
+        values: &'a dyn Array,
+        _: &FormatOptions<'a>,
+        _: Option<&'a Field>,
+    ) -> std::result::Result<Option<ArrayFormatter<'a>>, ArrowError> {
+        let kind = if let DataType::Dictionary(_, kind) = values.data_type() { kind } else { values.data_type() };
+        if !kind.is_string() {
+            return Ok(None);
+        }
+        let texts = cast(values, &DataType::Utf8View)?.as_string_view().clone();
+        Ok(Some(ArrayFormatter::new(Box::new(InQuotes(texts)), false)))
+    }
+}
+
+struct InQuotes(StringViewArray);
+
+impl DisplayIndex for InQuotes {
+    fn write(&self, row: usize, out: &mut dyn fmt::Write) -> FormatResult {
+        Ok(write!(out, "{}", serde_json::Value::from(self.0.is_valid(row).then(|| self.0.value(row))))?)
     }
 }
 
