@@ -6,19 +6,23 @@ use arrow::error::ArrowError;
 use datafusion::common::DataFusionError;
 use model::ErrorKind;
 
-use super::{Error, Place};
+use super::{Error, Place, wording};
 use crate::told::Told;
 
 /// Functions of the language that are not built yet; DataFusion knows none of them.
 const LATER: [&str; 7] = ["time_bucket_gapfill", "locf", "interpolate", "first", "last", "rate", "delta"];
 
 /// What DataFusion takes for a mistake of its own, and is one of the statement.
-const MISTAKES: [&str; 5] = [
+const MISTAKES: [&str; 9] = [
     "Failed to coerce types",
     "unnest on struct can only be applied",
     "could not cast array of type List",
     "Failed to convert DateTime",
     "array_slice got invalid stride",
+    "Unavailable default cast for native type",
+    "DISTINCT aggregate should have exactly one argument",
+    "Nth value indices are 1 based",
+    "Uncomparable values: List",
 ];
 
 /// Whether a subquery is left that DataFusion could make no join of. It says so with the insides of its plan.
@@ -79,6 +83,14 @@ impl From<DataFusionError> for Error {
         }
         match e.find_root() {
             DataFusionError::ResourcesExhausted(message) => Error::OverMemory { message: first_line(message) },
+            DataFusionError::Internal(message)
+            | DataFusionError::Plan(message)
+            | DataFusionError::NotImplemented(message)
+            | DataFusionError::Execution(message)
+                if let Some(plain) = wording::plain(message) =>
+            {
+                Error::Sql { message: first_line(&plain), place }
+            }
             DataFusionError::Internal(message) if MISTAKES.iter().any(|mistake| message.contains(mistake)) => {
                 Error::Sql { message: first_line(message), place }
             }

@@ -1,6 +1,7 @@
 //! What goes wrong between a question and its answer, and where in the text.
 
 mod engine;
+mod wording;
 
 use std::time::Duration;
 
