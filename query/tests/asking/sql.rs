@@ -7,7 +7,7 @@
 //! write                 points, one a line (see `node`)
 //! query                 a question, `----`, its answer as CSV; (nothing): a row of one column without a value, which CSV
 //!                       writes as an empty line
-//! error WORDS           a question whose error has these words
+//! error WORDS           a question whose error is its own fault, and has these words
 //! ```
 
 use crate::node::{Node, stale};
@@ -104,7 +104,7 @@ async fn run(name: &str, script: &str, state: State) -> Vec<String> {
                 },
                 Step::Error { words, sql } => match node.csv(sql, options).await {
                     Ok(answer) => wrong.push(format!("{place}\n{sql}\nexpected the error {words}, got:\n{answer}")),
-                    Err(e) if e.to_string().contains(words.as_str()) => {}
+                    Err(e) if e.kind() == model::ErrorKind::YourRequest && e.to_string().contains(words.as_str()) => {}
                     Err(e) => wrong.push(format!("{place}\n{sql}\nexpected the error {words}, got: {e}")),
                 },
             }
@@ -175,6 +175,16 @@ async fn windows_and_aggregates_have_their_rows_and_their_digits() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_time_keeps_its_hours_and_its_instant() {
     answers("times.slt", &FIRST_AND_LAST).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_aggregate_has_an_order_where_that_matters() {
+    answers("aggregates.slt", &FIRST_AND_LAST).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_mistake_in_a_statement_is_told_with_its_way_out() {
+    answers("mistakes.slt", &[State::Memory]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
