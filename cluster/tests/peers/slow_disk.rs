@@ -74,6 +74,10 @@ impl Disk for SlowDisk {
         self.disk.open(path)
     }
 
+    fn forget_cached(&self, path: &Path) -> io::Result<()> {
+        self.disk.forget_cached(path)
+    }
+
     fn create(&self, path: &Path) -> io::Result<Box<dyn WriteFile>> {
         let file = self.disk.create(path)?;
         let is_parquet = path.to_string_lossy().contains("parquet");

@@ -435,6 +435,14 @@ impl Disk for FaultyDisk {
         Ok(Arc::new(FaultyFile { state: self.state.clone(), id, written: 0 }))
     }
 
+    fn forget_cached(&self, path: &Path) -> io::Result<()> {
+        let mut state = self.state.lock();
+        state.io()?;
+        let id = state.file(path)?;
+        state.forget_clean(id);
+        Ok(())
+    }
+
     fn create(&self, path: &Path) -> io::Result<Box<dyn WriteFile>> {
         let id = self.state.lock().create(path)?;
         Ok(Box::new(FaultyFile { state: self.state.clone(), id, written: 0 }))

@@ -32,6 +32,8 @@ pub trait Disk: Debug + Send + Sync {
     fn read(&self, path: &Path) -> io::Result<Vec<u8>>;
     /// Opens a file for reading at any offset.
     fn open(&self, path: &Path) -> io::Result<Arc<dyn ReadAt>>;
+    /// Lets the page cache forget what it takes for written of a file: that is read from the device next. The file stays as it is.
+    fn forget_cached(&self, path: &Path) -> io::Result<()>;
     /// Creates a file (it must not exist) for writing from front to back.
     fn create(&self, path: &Path) -> io::Result<Box<dyn WriteFile>>;
     /// Renames within one file system; durable after [`sync_dir`](Disk::sync_dir).

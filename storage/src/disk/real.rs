@@ -42,6 +42,10 @@ impl Disk for RealDisk {
         Ok(Arc::new(RealFile(File::open(path)?)))
     }
 
+    fn forget_cached(&self, path: &Path) -> io::Result<()> {
+        Ok(rustix::fs::fadvise(File::open(path)?, 0, None, Advice::DontNeed)?)
+    }
+
     fn create(&self, path: &Path) -> io::Result<Box<dyn WriteFile>> {
         Ok(Box::new(RealFile(OpenOptions::new().write(true).create_new(true).open(path)?)))
     }

@@ -84,6 +84,10 @@ impl Disk for WatchedDisk {
         self.0.inner.open(path)
     }
 
+    fn forget_cached(&self, path: &Path) -> io::Result<()> {
+        self.0.inner.forget_cached(path)
+    }
+
     fn create(&self, path: &Path) -> io::Result<Box<dyn WriteFile>> {
         Ok(Box::new(self.watched(self.0.calls.watch(|| self.0.inner.create(path))?)))
     }

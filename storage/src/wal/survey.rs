@@ -97,6 +97,10 @@ fn survey_segments(disk: &dyn Disk, dir: &Path, found: &[(u64, PathBuf)], log: &
             Some(_) => Err(Error::Corrupt { path, at: 0, what: "it is missing beside the log's segments".to_owned() }),
         };
     }
+    // As a start does: after a failed sync the cache has bytes that the device lacks.
+    for path in found.iter().map(|(_, path)| path).chain([&path]) {
+        disk.forget_cached(path).map_err(|e| Error::io("open", path, e))?;
+    }
     let (saved, bad_slot) = HardState::read(disk, dir)?;
     log.hard_state = Some(saved.blob.clone().into());
     // A truncation that a crash interrupted: what lies behind its place is finished off by the next start.

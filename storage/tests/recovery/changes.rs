@@ -81,6 +81,11 @@ fn records_of_a_recycled_segment_never_come_back() {
 
 #[test]
 fn a_log_whose_truncation_was_interrupted_is_read_as_the_next_start_leaves_it() {
+    survey_interrupted_truncations(|disk, _| disk.kill());
+    survey_interrupted_truncations(|disk, seed| disk.power_loss(seed));
+}
+
+fn survey_interrupted_truncations(crash: fn(FaultyDisk, u64) -> FaultyDisk) {
     for failing in 1.. {
         let disk = FaultyDisk::new(failing);
         let (mut wal, _) = open(&disk).unwrap();
@@ -88,8 +93,7 @@ fn a_log_whose_truncation_was_interrupted_is_read_as_the_next_start_leaves_it() 
         disk.fail_from(failing, ErrorKind::Other);
         let truncated = wal.truncate(LogIndex(11));
         drop(wal);
-        // Not a kill: after a failed sync a survey would read from the cache what a start does not find on the device.
-        let disk = disk.power_loss(failing);
+        let disk = crash(disk, failing);
         let log = survey(&disk, Path::new(DIR)).unwrap();
         let is_a_torn_slot = |damage: &storage::Error| damage.to_string().contains("a start mends it");
         assert!(log.damage.as_ref().is_none_or(is_a_torn_slot), "failing at {failing}: {:?}", log.damage);
