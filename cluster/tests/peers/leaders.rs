@@ -260,13 +260,6 @@ async fn a_follower_whose_disk_is_full_waits_and_goes_on_when_there_is_room() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_whose_disk_hangs_gives_way_and_leads_again_when_the_disk_goes_on() {
-    /// A node does not end while it hangs, and neither would a test that has failed.
-    struct Hanging(Arc<AtomicBool>);
-    impl Drop for Hanging {
-        fn drop(&mut self) {
-            self.0.store(false, Relaxed);
-        }
-    }
     let mut world = World::new(&["storage", "storage", "storage"], 1);
     world.start(&[0, 1, 2], Some(3)).await;
     let (table, mut rows, shard) = (world.table().await, Rows::new(), ShardId(0));
@@ -275,8 +268,7 @@ async fn a_leader_whose_disk_hangs_gives_way_and_leads_again_when_the_disk_goes_
     let (node, other) = (world.node(first).clone(), world.node((first + 1) % 3));
     let is_led_by_first = async || world.leader(shard).await == first;
     wait("the first to lead", || async { is_led_by_first().await.then_some(()) }).await;
-    let hanging = Hanging(world.hosts[first].hangs.clone());
-    hanging.0.store(true, Relaxed);
+    let hanging = world.hosts[first].syncing.shut();
     let flush = tokio::spawn(async move { node.flush(None).await });
     wait("another to lead", || async { (!is_led_by_first().await).then_some(()) }).await;
     write(other, &table, 1, 0..40, &mut rows).await;

@@ -25,7 +25,7 @@ use http_body_util::{BodyExt, BodyStream, StreamBody};
 use model::point::routing_hash_of_tag;
 use model::schema::NewColumn;
 use model::{ColumnType, FieldColumn, PointBatch, SeriesKey, ShardId, TableSchema, Timestamp, Values};
-use slow_disk::{Lookers, SlowDisk};
+use slow_disk::{Gate, Lookers, SlowDisk};
 use storage::disk::{Disk, FaultyDisk};
 use storage::entry::{RetryWindow, WritePart};
 use storage::{ScanColumn, ScanRequest, View};
@@ -53,7 +53,7 @@ struct Host {
     roles: Roles,
     disk: FaultyDisk,
     /// As of [`SlowDisk`].
-    hangs: Arc<AtomicBool>,
+    syncing: Arc<Gate>,
     listener: std::net::TcpListener,
     address: String,
     starts: u64,
@@ -110,8 +110,8 @@ struct World {
     leaders_late: Arc<AtomicBool>,
     /// How often somebody was asked that.
     leaders_asked: Arc<AtomicUsize>,
-    /// Whether nodes that start wait before they open their replicas.
-    opening_held: Arc<AtomicBool>,
+    /// Where nodes that start wait before they open their replicas.
+    opening: Arc<Gate>,
     lookers: Lookers,
 }
 
@@ -129,7 +129,7 @@ impl World {
                 name: format!("n{}", i + 1),
                 roles: roles.parse().unwrap(),
                 disk: FaultyDisk::new(i as u64 + 1),
-                hangs: Arc::default(),
+                syncing: Arc::default(),
                 address: listener.local_addr().unwrap().to_string(),
                 listener,
                 starts: 0,
@@ -151,15 +151,15 @@ impl World {
             late: watch::Sender::default(),
             leaders_late: Arc::default(),
             leaders_asked: Arc::default(),
-            opening_held: Arc::default(),
+            opening: Arc::default(),
             lookers: Lookers::default(),
         }
     }
 
     fn options(&self, i: usize, expect: Option<u32>) -> ClusterOptions {
         let host = &self.hosts[i];
-        let (opening_held, lookers) = (self.opening_held.clone(), self.lookers.clone());
-        let disk = SlowDisk { disk: host.disk.clone(), opening_held, hangs: host.hangs.clone(), lookers };
+        let (opening, lookers) = (self.opening.clone(), self.lookers.clone());
+        let disk = SlowDisk { disk: host.disk.clone(), opening, syncing: host.syncing.clone(), lookers };
         ClusterOptions {
             node: host.name.clone(),
             data_dir: PathBuf::from("/data"),

@@ -469,8 +469,7 @@ async fn no_replica_is_given_up_that_its_node_has_yet_to_open() {
         world.kill(i);
     }
     let names = holders.map(|i| world.hosts[i].name.clone());
-    let held = world.opening_held.clone();
-    held.store(true, Relaxed);
+    let held = world.opening.shut();
     let ((), recovered) = tokio::join!(world.start(&holders, None), async {
         let peers = asker.peers().expect("it has peers");
         for &node in &had {
@@ -478,7 +477,7 @@ async fn no_replica_is_given_up_that_its_node_has_yet_to_open() {
             wait("a node to be there but for its replicas", is_opening).await;
         }
         let recovered = asker.recover(shard).await;
-        held.store(false, Relaxed);
+        drop(held);
         recovered
     });
     let error = recovered.expect_err("both replicas are whole");

@@ -3,10 +3,8 @@
 use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Condvar, Mutex};
 use std::thread::ThreadId;
-use std::time::Duration;
 
 use storage::disk::{Disk, FaultyDisk, Folder, ReadAt, Segment, WriteFile};
 
@@ -16,23 +14,44 @@ pub(super) type Lookers = Arc<Mutex<HashMap<PathBuf, ThreadId>>>;
 #[derive(Debug)]
 pub(super) struct SlowDisk {
     pub(super) disk: FaultyDisk,
-    pub(super) opening_held: Arc<AtomicBool>,
-    /// Whether syncs of Parquet files hang.
-    pub(super) hangs: Arc<AtomicBool>,
+    pub(super) opening: Arc<Gate>,
+    /// Before syncs of Parquet files.
+    pub(super) syncing: Arc<Gate>,
     pub(super) lookers: Lookers,
 }
 
-/// Returns when a test lets go.
-fn wait_while(held: &AtomicBool) {
-    while held.load(Relaxed) {
-        std::thread::sleep(Duration::from_millis(1));
+/// Where threads wait for as long as a test wants.
+#[derive(Debug, Default)]
+pub(super) struct Gate {
+    is_shut: Mutex<bool>,
+    opened: Condvar,
+}
+
+/// Opens its gate when it is dropped: a node does not end while it waits, and neither would a test that has failed.
+pub(super) struct Shut(Arc<Gate>);
+
+impl Gate {
+    pub(super) fn shut(self: &Arc<Gate>) -> Shut {
+        *self.is_shut.lock().unwrap() = true;
+        Shut(self.clone())
+    }
+
+    fn pass(&self) {
+        drop(self.opened.wait_while(self.is_shut.lock().unwrap(), |is_shut| *is_shut).unwrap());
+    }
+}
+
+impl Drop for Shut {
+    fn drop(&mut self) {
+        *self.0.is_shut.lock().unwrap() = false;
+        self.0.opened.notify_all();
     }
 }
 
 #[derive(Debug)]
 struct SlowFile {
     file: Box<dyn WriteFile>,
-    hangs: Arc<AtomicBool>,
+    syncing: Arc<Gate>,
 }
 
 impl io::Write for SlowFile {
@@ -47,7 +66,7 @@ impl io::Write for SlowFile {
 
 impl WriteFile for SlowFile {
     fn sync(&mut self) -> io::Result<()> {
-        wait_while(&self.hangs);
+        self.syncing.pass();
         self.file.sync()
     }
 }
@@ -56,7 +75,7 @@ impl Disk for SlowDisk {
     /// A replica's number is what a node reads first of it, on a thread that may wait.
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
         if path.ends_with("replica") {
-            wait_while(&self.opening_held);
+            self.opening.pass();
         }
         self.disk.read(path)
     }
@@ -81,7 +100,7 @@ impl Disk for SlowDisk {
     fn create(&self, path: &Path) -> io::Result<Box<dyn WriteFile>> {
         let file = self.disk.create(path)?;
         let is_parquet = path.to_string_lossy().contains("parquet");
-        Ok(if is_parquet { Box::new(SlowFile { file, hangs: self.hangs.clone() }) } else { file })
+        Ok(if is_parquet { Box::new(SlowFile { file, syncing: self.syncing.clone() }) } else { file })
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
