@@ -77,7 +77,7 @@ pub(super) async fn open_for_peers(settings: &Settings, strangers: u32) -> Resul
         return Err(Error::OutOfReach { seed: seed.to_owned(), rpc: address });
     }
     let no_port = |why| Error::Listen { flag: "rpc-listen", listen: listen.clone(), why };
-    let listener = once_left(is_taken, || std::net::TcpListener::bind(address)).await.map_err(no_port)?;
+    let listener = once_left(is_taken, || listen_at(address)?.into_std()).await.map_err(no_port)?;
     let door = PeerDoor::new(PeerSecurity { secret, tls: tls.as_ref().and_then(|tls| tls.client()) });
     Ok((PeerPort::open(listener, door.clone(), tls, strangers).map_err(no_port)?, door))
 }
