@@ -74,7 +74,11 @@ fn collector(tls: Option<TlsAcceptor>) -> (String, Receiver<(String, Bytes)>, to
 
 /// The trace as headers and logs have it.
 fn number_of_the_trace() -> String {
-    TRACE.iter().map(|byte| format!("{byte:02x}")).collect()
+    digits(&TRACE)
+}
+
+fn digits(trace: &[u8]) -> String {
+    trace.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// A write of one point as part of the trace; it must be kept.
@@ -97,8 +101,12 @@ fn post_as_part_of_the_trace(url: &str, target: &str, body: &str) -> String {
     answer
 }
 
-/// The spans of the trace that have come, in the order of their beginnings, with the service that each is of.
 fn spans_of_the_trace(exported: &Receiver<(String, Bytes)>) -> Vec<(String, Span)> {
+    all_spans(exported).into_iter().filter(|(_, span)| span.trace_id == TRACE).collect()
+}
+
+/// The spans that have come, in the order of their beginnings, with the service that each is of.
+fn all_spans(exported: &Receiver<(String, Bytes)>) -> Vec<(String, Span)> {
     let mut spans = Vec::new();
     while let Ok((path, body)) = exported.try_recv() {
         assert_eq!(path, "/opentelemetry.proto.collector.trace.v1.TraceService/Export");
@@ -109,7 +117,7 @@ fn spans_of_the_trace(exported: &Receiver<(String, Bytes)>) -> Vec<(String, Span
             let service = attributes.iter().find(|a| a.key == "service.name").and_then(|a| a.value.as_ref()?.value.as_ref());
             let Some(Value::StringValue(service)) = service else { panic!("no service in {attributes:?}") };
             let all = of.scope_spans.into_iter().flat_map(|scope| scope.spans);
-            spans.extend(all.filter(|span| span.trace_id == TRACE).map(|span| (service.clone(), span)));
+            spans.extend(all.map(|span| (service.clone(), span)));
         }
     }
     spans.sort_by_key(|(_, span)| span.start_time_unix_nano);
@@ -199,6 +207,33 @@ fn a_query_is_one_trace_on_all_nodes_that_work_on_it() {
     let spans = spans_of_the_trace(&exported);
     let has = |node: &str, name: &str| spans.iter().any(|(of, span)| of == node && span.name == name);
     assert!(has("asker", "request") && has("storage", "query"), "{spans:?}");
+}
+
+#[test]
+fn a_query_without_a_traceparent_has_one_trace_id_in_all_logs_and_at_the_collector() {
+    let (endpoint, exported, _runtime) = collector(None);
+    for (endpoint, collected_from) in [("", &[][..]), (endpoint.as_str(), &["asker", "storage"][..])] {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let rpc = format!("127.0.0.1:{}", free_port());
+        let log = ["--log", "info,alluvium::listen::answer=debug,cluster::trace=debug"];
+        let start =
+            |name: &str, rpc_listen: &str, more: &[&str]| member(dir.path(), endpoint, name, rpc_listen, &rpc, &[more, &log].concat());
+        let storage = start("storage", &rpc, &["--roles", "storage", "--bootstrap-expect", "1", "--shards", "1"]);
+        let asker = start("asker", "127.0.0.1:0", &["--roles", "ingest,query"]);
+        asker.write("m v=1 1\n");
+        asker.ask(&["sql", "SELECT v FROM m"]).done();
+        let logged = |node: RunningNode, path: &str| {
+            let (_, log) = node.terminate();
+            let line = log.lines().find(|line| line.contains("DEBUG") && line.contains(path) && line.contains("answered"));
+            line.and_then(|line| line.split_once("trace_id=\"")).unwrap_or_else(|| panic!("{log}")).1[..32].to_owned()
+        };
+        let trace = logged(asker, "/sql");
+        assert_eq!(logged(storage, "/query/v1/run"), trace);
+        let spans = all_spans(&exported);
+        let nodes: BTreeSet<&str> =
+            spans.iter().filter(|(_, span)| digits(&span.trace_id) == trace).map(|(node, _)| node.as_str()).collect();
+        assert_eq!(Vec::from_iter(nodes), collected_from);
+    }
 }
 
 /// A node alone, whose collector is there.

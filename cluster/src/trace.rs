@@ -17,6 +17,9 @@ use tracing_opentelemetry::OpenTelemetrySpanExt;
 /// The header that names a trace.
 pub const TRACEPARENT: &str = "traceparent";
 
+/// Ends the `traceparent` of a trace that no client has asked for, between nodes. A collector may sample it; the log does not tell it.
+const UNASKED: &str = "-unasked";
+
 tokio::task_local! {
     static TRACE: HeaderValue;
 }
@@ -45,10 +48,10 @@ pub fn number(traceparent: &HeaderValue) -> Option<&str> {
     (version.len() == 2 && version != "ff" && is_number(trace, 32) && is_number(parent, 16)).then_some(trace)
 }
 
-/// Whether whoever began the trace wants it recorded: the lowest bit of its flags.
+/// Whether a client began the trace and wants it recorded: the lowest bit of its flags.
 pub fn is_sampled(traceparent: &HeaderValue) -> bool {
     let flags = traceparent.to_str().ok().and_then(|text| text.split('-').nth(3)).and_then(|flags| u8::from_str_radix(flags, 16).ok());
-    number(traceparent).is_some() && flags.is_some_and(|flags| flags & 1 == 1)
+    number(traceparent).is_some() && flags.is_some_and(|flags| flags & 1 == 1) && !traceparent.as_bytes().ends_with(UNASKED.as_bytes())
 }
 
 /// Puts a span under a trace's; gives the `traceparent` under which what the span causes is told: the span's own where
@@ -58,20 +61,30 @@ pub fn continue_at(span: &Span, traceparent: Option<HeaderValue>) -> Option<Head
     let headers = HeaderMap::from_iter([(http::HeaderName::from_static(TRACEPARENT), traceparent.clone())]);
     // A span that nobody sends has no parent to set.
     let _ = span.set_parent(TraceContextPropagator::new().extract(&Headers(&headers)));
-    let context = span.context();
-    let own = context.span().span_context().clone();
-    if !own.is_valid() {
-        return Some(traceparent);
+    let end = if traceparent.as_bytes().ends_with(UNASKED.as_bytes()) { UNASKED } else { "" };
+    Some(as_collected(span, end).unwrap_or(traceparent))
+}
+
+/// Begins a trace with a span, and gives its `traceparent`. Where spans are sent to no collector, the trace is known by the 32 hexadecimal
+/// digits of `request_id`, and is not sampled. `None`: the span is not logged.
+pub fn begin_at(span: &Span, request_id: &str) -> Option<HeaderValue> {
+    if span.is_disabled() {
+        return None;
     }
-    let text = format!("00-{}-{}-{:02x}", own.trace_id(), own.span_id(), own.trace_flags().to_u8());
-    Some(HeaderValue::try_from(text).unwrap_or(traceparent))
+    as_collected(span, UNASKED).or_else(|| HeaderValue::try_from(format!("00-{request_id}-{}-00", request_id.get(16..)?)).ok())
+}
+
+/// The `traceparent` by which a collector knows a span.
+fn as_collected(span: &Span, end: &str) -> Option<HeaderValue> {
+    let own = Some(span.context().span().span_context().clone()).filter(|own| own.is_valid())?;
+    HeaderValue::try_from(format!("00-{}-{}-{:02x}{end}", own.trace_id(), own.span_id(), own.trace_flags().to_u8())).ok()
 }
 
 struct Headers<'a>(&'a HeaderMap);
 
 impl Extractor for Headers<'_> {
     fn get(&self, key: &str) -> Option<&str> {
-        self.0.get(key)?.to_str().ok()
+        self.0.get(key)?.to_str().ok().map(|value| value.trim_end_matches(UNASKED))
     }
 
     fn keys(&self) -> Vec<&str> {
@@ -87,9 +100,10 @@ pub async fn continued<F: Future>(traceparent: Option<HeaderValue>, path: &str, 
     let traceparent = continue_at(&span, traceparent);
     let answered = within(traceparent, answer).instrument(span.clone()).await;
     // A span is in the log only with what is told inside of it.
-    if is_told {
-        span.in_scope(|| tracing::info!("answered"));
-    }
+    span.in_scope(|| match is_told {
+        true => tracing::info!("answered"),
+        false => tracing::debug!("answered"),
+    });
     answered
 }
 

@@ -12,6 +12,7 @@ use http::{HeaderValue, Method, Request, Response, StatusCode, Version, header};
 use hyper::body::{Body as _, Incoming};
 use ingest::RequestId;
 use tower::ServiceExt;
+use tracing::field::Empty;
 use tracing::{Instrument, Span};
 
 use super::activity::UnderWay;
@@ -37,10 +38,8 @@ impl Doors {
         let route = routes::find(uri.path());
         let mut counted = self.metrics.begin(route, under_way.clone());
         let id = self.ingest.next_request_id();
-        let span = span(&request, is_write, id);
-        let traceparent = request.headers().get(trace::TRACEPARENT).cloned();
-        let is_sampled = traceparent.as_ref().is_some_and(trace::is_sampled);
-        let traced = trace::continue_at(&span, traceparent);
+        let (span, traced) = span(&request, is_write, id);
+        let is_sampled = request.headers().get(trace::TRACEPARENT).is_some_and(trace::is_sampled);
         // `select!` moves what it is given, and this is thousands of bytes.
         let mut carrying_out =
             pin!(trace::within(traced, self.carry_out(request, route, pace, beyond, under_way, id)).instrument(span.clone()));
@@ -138,19 +137,21 @@ impl Doors {
 const LEFT: &str = "the client has closed its half of the connection, as one that is gone, and nobody works for it for long: keep the \
                     connection open until the answer is there";
 
-/// The request's span. Small writes are too many for one each at the usual level, but for those that somebody traces.
-fn span(request: &Request<Incoming>, is_write: bool, id: RequestId) -> Span {
+/// The request's span, and the `traceparent` that goes along with its work: of its client's trace, or of one that begins here.
+///
+/// Small writes are too many for a span each at the usual level, and go in bundles; but for those that their client traces.
+fn span(request: &Request<Incoming>, is_write: bool, id: RequestId) -> (Span, Option<HeaderValue>) {
     let (method, path) = (request.method(), request.uri().path());
-    let traced = trace_id(request);
-    let trace_id = traced.unwrap_or(id.as_str());
-    if is_write && traced.is_none() {
-        tracing::debug_span!("request", %method, path, request_id = %id, trace_id)
+    let given = request.headers().get(trace::TRACEPARENT).filter(|given| trace::number(given).is_some());
+    let is_one_of_many = is_write && given.is_none();
+    let span = if is_one_of_many {
+        tracing::debug_span!("request", %method, path, request_id = %id, trace_id = Empty)
     } else {
-        tracing::info_span!("request", %method, path, request_id = %id, trace_id)
+        tracing::info_span!("request", %method, path, request_id = %id, trace_id = Empty)
+    };
+    let traced = trace::continue_at(&span, given.cloned()).or_else(|| trace::begin_at(&span, id.as_str()));
+    if let Some(traced) = &traced {
+        span.record("trace_id", trace::number(traced));
     }
-}
-
-/// The trace that the request belongs to.
-fn trace_id(request: &Request<Incoming>) -> Option<&str> {
-    request.headers().get(trace::TRACEPARENT).and_then(trace::number)
+    (span, traced.filter(|_| !is_one_of_many))
 }
