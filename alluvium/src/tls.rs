@@ -3,17 +3,20 @@
 //! Whoever renews a certificate replaces two files, one after the other: while they do not fit together the old pair
 //! stays in use, and is tried again. Connections that are open keep what they began with. Between nodes both sides show
 //! a certificate of the same authority (`--rpc-ca`); how a node is called in it does not matter, as nodes move between
-//! addresses: whoever the authority vouches for is a node.
+//! addresses: whoever the authority vouches for is a node. A certificate beyond its dates is used all the same, as the clock may be what is
+//! wrong, and the log says so.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use arc_swap::ArcSwap;
+use cluster::Clock;
+use model::Timestamp;
 use parking_lot::Mutex;
-use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{WebPkiServerVerifier, verify_server_cert_signed_by_trust_anchor};
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
@@ -76,6 +79,8 @@ pub struct Tls {
     files: Files,
     server: ArcSwap<ServerConfig>,
     client: Option<Arc<ArcSwap<ClientConfig>>>,
+    /// The certificate in use.
+    shown: Mutex<CertificateDer<'static>>,
     seen: Mutex<Vec<Stamp>>,
 }
 
@@ -89,7 +94,8 @@ impl Tls {
         let seen = stamps(&files);
         let server = ArcSwap::new(server(&files)?);
         let client = node_client(&files)?.map(|config| Arc::new(ArcSwap::new(config)));
-        Ok(Arc::new(Tls { files, server, client, seen: Mutex::new(seen) }))
+        let shown = Mutex::new(certificates(&files.cert)?.swap_remove(0));
+        Ok(Arc::new(Tls { files, server, client, shown, seen: Mutex::new(seen) }))
     }
 
     /// What a listener uses for the next connection.
@@ -109,6 +115,7 @@ impl Tls {
             return Ok(false);
         }
         let (server, client) = (server(&self.files)?, node_client(&self.files)?);
+        *self.shown.lock() = certificates(&self.files.cert)?.swap_remove(0);
         self.server.store(server);
         if let (Some(kept), Some(client)) = (&self.client, client) {
             kept.store(client);
@@ -117,14 +124,14 @@ impl Tls {
         Ok(true)
     }
 
-    /// Looks again and again.
-    pub async fn keep_fresh(self: Arc<Tls>) {
-        let mut told = String::new();
+    /// Looks again and again, and tells each trouble once.
+    pub async fn keep_fresh(self: Arc<Tls>, clock: Clock) {
+        let cert = self.files.cert.display();
+        let (mut told, mut told_date) = (String::new(), None);
         loop {
-            tokio::time::sleep(LOOK_AGAIN).await;
             match self.look() {
                 Ok(true) => {
-                    tracing::info!(cert = %self.files.cert.display(), "the certificate was taken anew");
+                    tracing::info!(%cert, "the certificate was taken anew");
                     told.clear();
                 }
                 Ok(false) => told.clear(),
@@ -134,7 +141,26 @@ impl Tls {
                 }
                 Err(_) => {}
             }
+            let date = wrong_date(&self.shown.lock(), clock());
+            if let Some(why) = date.as_ref().filter(|_| date != told_date) {
+                tracing::error!(%cert, "the certificate {why}, so others refuse new connections: renew it, or set this machine's clock");
+            }
+            told_date = date;
+            tokio::time::sleep(LOOK_AGAIN).await;
         }
+    }
+}
+
+/// Why a certificate is not valid at this time. Dates are checked before issuers, so no authority is needed.
+fn wrong_date(cert: &CertificateDer<'_>, now: Timestamp) -> Option<String> {
+    let now = UnixTime::since_unix_epoch(Duration::from_nanos(now.0.try_into().ok()?));
+    let date = |time: UnixTime| humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(time.as_secs()));
+    match verify_server_cert_signed_by_trust_anchor(&cert.try_into().ok()?, &RootCertStore::empty(), &[], now, &[]).err()? {
+        TlsError::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. }) => Some(format!("expired at {}", date(not_after))),
+        TlsError::InvalidCertificate(CertificateError::NotValidYetContext { not_before, .. }) => {
+            Some(format!("is not valid before {}", date(not_before)))
+        }
+        _ => None,
     }
 }
 
@@ -262,5 +288,19 @@ impl ServerCertVerifier for AnyNode {
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.inner.supported_verify_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_certificate_is_good_between_its_dates() {
+        let cert = CertificateDer::from_pem_slice(include_bytes!("../tests/tls/expired.pem")).unwrap();
+        let at = |seconds: i64| wrong_date(&cert, Timestamp(seconds * 1_000_000_000));
+        assert_eq!(at(1_577_836_799).as_deref(), Some("is not valid before 2020-01-01T00:00:00Z"));
+        assert_eq!([at(1_577_836_800), at(1_609_459_200)], [None, None]);
+        assert_eq!(at(1_609_459_201).as_deref(), Some("expired at 2021-01-01T00:00:00Z"));
     }
 }

@@ -133,3 +133,10 @@ fn a_certificate_that_vouches_for_itself_is_fine_unless_it_is_an_authority() {
         assert!(!ran.err.contains("is a server running there?"), "{ran:#?}");
     }
 }
+
+#[test]
+fn a_certificate_that_has_expired_is_told_of() {
+    let mut node = start(&["--tls-cert", &file("expired.pem"), "--tls-key", &file("selfsigned.key")]);
+    let _folder = Folder(node.data_dir.clone());
+    node.says("the certificate expired at 2021-01-01T00:00:00Z");
+}

@@ -10,7 +10,7 @@ use cluster::PeerOptions;
 use cluster::peer::{PeerDoor, PeerSecurity};
 use tokio::net::{TcpListener, TcpSocket};
 
-use super::{Error, exposure, once_left};
+use super::{Error, exposure, now, once_left};
 use crate::config::Settings;
 use crate::listen::peers::PeerPort;
 use crate::tls::{self, Tls};
@@ -52,7 +52,7 @@ fn listen_at(address: SocketAddr) -> io::Result<TcpListener> {
 pub(super) fn tls_of(settings: &Settings) -> Result<Option<Arc<Tls>>, Error> {
     let (Some(cert), Some(key)) = (settings.tls_cert.0.clone(), settings.tls_key.0.clone()) else { return Ok(None) };
     let tls = Tls::load(tls::Files { cert, key, authority: None })?;
-    tokio::spawn(tls.clone().keep_fresh());
+    tokio::spawn(tls.clone().keep_fresh(Arc::new(now)));
     Ok(Some(tls))
 }
 
@@ -64,7 +64,7 @@ pub(super) async fn open_for_peers(settings: &Settings, strangers: u32) -> Resul
     let tls = match (&settings.rpc_tls_cert.0, &settings.rpc_tls_key.0, &settings.rpc_ca.0) {
         (Some(cert), Some(key), Some(ca)) => {
             let tls = Tls::load(tls::Files { cert: cert.clone(), key: key.clone(), authority: Some(ca.clone()) })?;
-            tokio::spawn(tls.clone().keep_fresh());
+            tokio::spawn(tls.clone().keep_fresh(Arc::new(now)));
             Some(tls)
         }
         _ => None,

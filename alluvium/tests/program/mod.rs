@@ -5,6 +5,11 @@
 use std::io::{BufRead, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
+use std::sync::mpsc::{RecvTimeoutError, sync_channel};
+use std::time::Duration;
+
+/// A node that has not said within this what a test waits for is ended.
+const PATIENCE: Duration = Duration::from_secs(60);
 
 /// A command of the program, without settings from the environment of whoever runs the tests.
 pub(crate) fn alluvium(arguments: &[&str]) -> Command {
@@ -89,6 +94,21 @@ impl RunningNode {
             }
         };
         RunningNode { child, stderr, data_dir: data_dir.to_owned(), url, said }
+    }
+
+    /// Waits until it has said this.
+    pub(crate) fn says(&mut self, words: &str) {
+        let pid = rustix::process::Pid::from_child(&self.child);
+        let (_waiting, done) = sync_channel::<()>(0);
+        std::thread::spawn(move || {
+            if done.recv_timeout(PATIENCE) == Err(RecvTimeoutError::Timeout) {
+                let _ = rustix::process::kill_process(pid, rustix::process::Signal::KILL);
+            }
+        });
+        while !self.said.contains(words) {
+            let read = self.stderr.read_line(&mut self.said).expect("it speaks UTF-8");
+            assert_ne!(read, 0, "it never said {words:?}:\n{}", self.said);
+        }
     }
 
     pub(crate) fn pid(&self) -> u32 {
