@@ -29,6 +29,13 @@ impl Drop for Folder {
     }
 }
 
+/// Where a node listens for peers.
+fn rpc_of(node: &RunningNode) -> String {
+    let text = std::fs::read_to_string(node.data_dir.join("node.json")).expect("it is there once the node is ready");
+    let told: serde_json::Value = serde_json::from_str(&text).expect("JSON");
+    told["rpc"].as_str().expect("it has peers").to_owned()
+}
+
 fn ask(url: &str, authority: &str) -> program::Ran {
     run(&["sql", "SELECT 1 AS one", "--url", url, "--ca-file", &file(authority)])
 }
@@ -106,9 +113,7 @@ fn nodes_find_each_other_by_certificates_of_one_authority() {
     let secured: Vec<&str> = secured.iter().map(String::as_str).collect();
     let first = start(&[&["--node-id", "storage", "--bootstrap-expect", "1"], &secured[..]].concat());
     let _first_folder = Folder(first.data_dir.clone());
-    let text = std::fs::read_to_string(first.data_dir.join("node.json")).expect("it is there once the node is ready");
-    let told: serde_json::Value = serde_json::from_str(&text).expect("JSON");
-    let rpc = told["rpc"].as_str().expect("it has peers").to_owned();
+    let rpc = rpc_of(&first);
     let second = start(&[&["--node-id", "asker", "--roles", "query", "--join", &rpc], &secured[..]].concat());
     let _second_folder = Folder(second.data_dir.clone());
     first.write("m,device_id=d v=1 1\n");
@@ -139,4 +144,26 @@ fn a_certificate_that_has_expired_is_told_of() {
     let mut node = start(&["--tls-cert", &file("expired.pem"), "--tls-key", &file("selfsigned.key")]);
     let _folder = Folder(node.data_dir.clone());
     node.says("the certificate expired at 2021-01-01T00:00:00Z");
+}
+
+#[test]
+fn a_node_says_whose_certificate_keeps_another_out() {
+    let secured = |name: &str, authority: &str| {
+        [("--rpc-tls-cert", format!("{name}.pem")), ("--rpc-tls-key", format!("{name}.key")), ("--rpc-ca", format!("{authority}.pem"))]
+            .map(|(flag, name)| format!("{flag}={}", file(&name)))
+    };
+    // Who connects judges first.
+    for (trusted, whose) in [("authority", "a peer's"), ("other-authority", "this node's")] {
+        let [cert, key, authority] = secured("node", "authority");
+        let mut first = start(&["--bootstrap-expect", "1", "--rpc-listen", "127.0.0.1:0", &cert, &key, &authority]);
+        let _folder = Folder(first.data_dir.clone());
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let mut command = alluvium(&["serve", "--listen", "127.0.0.1:0", "--rpc-listen", "127.0.0.1:0", "--join", &rpc_of(&first)]);
+        command.arg("--data-dir").arg(dir.path()).args(secured("renewed", trusted));
+        let mut second = RunningNode::starting(command, dir.path());
+        first.says(&format!("{whose} --rpc-tls-cert is refused"));
+        if trusted != "authority" {
+            second.says("a peer's --rpc-tls-cert is refused");
+        }
+    }
 }

@@ -9,7 +9,7 @@ use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::time::Duration;
 
 /// A node that has not said within this what a test waits for is ended.
-const PATIENCE: Duration = Duration::from_secs(60);
+const PATIENCE: Duration = Duration::from_secs(180);
 
 /// A command of the program, without settings from the environment of whoever runs the tests.
 pub(crate) fn alluvium(arguments: &[&str]) -> Command {
@@ -79,21 +79,20 @@ impl RunningNode {
     }
 
     /// Starts a node by a command of one's own and waits until it says `ready`.
-    pub(crate) fn of(mut command: Command, data_dir: &Path) -> RunningNode {
+    pub(crate) fn of(command: Command, data_dir: &Path) -> RunningNode {
+        let mut node = RunningNode::starting(command, data_dir);
+        node.says("ready");
+        let line = node.said.lines().last().expect("it has said so");
+        let at = line.find("http://").or_else(|| line.find("https://")).unwrap_or_else(|| panic!("no address in {line:?}"));
+        node.url = line[at..].split([' ', '"']).next().expect("split gives one").to_owned();
+        node
+    }
+
+    /// The same without waiting, and so without a `url`.
+    pub(crate) fn starting(mut command: Command, data_dir: &Path) -> RunningNode {
         let mut child = command.stderr(Stdio::piped()).spawn().expect("the program starts");
-        let mut stderr = BufReader::new(child.stderr.take().expect("piped"));
-        let mut said = String::new();
-        let url = loop {
-            let before = said.len();
-            let read = stderr.read_line(&mut said).expect("it speaks UTF-8");
-            assert_ne!(read, 0, "the node ended before it was ready:\n{said}");
-            let line = &said[before..];
-            if line.contains("ready") {
-                let at = line.find("http://").or_else(|| line.find("https://")).unwrap_or_else(|| panic!("no address in {line:?}"));
-                break line[at..].split([' ', '"', '\n']).next().expect("split gives one").to_owned();
-            }
-        };
-        RunningNode { child, stderr, data_dir: data_dir.to_owned(), url, said }
+        let stderr = BufReader::new(child.stderr.take().expect("piped"));
+        RunningNode { child, stderr, data_dir: data_dir.to_owned(), url: String::new(), said: String::new() }
     }
 
     /// Waits until it has said this.

@@ -42,7 +42,7 @@ use crate::{Error, Result, trace};
 
 /// Bodies that are read whole are at most so long: an entry and what surrounds it, or a snapshot's list of files.
 const MAX_BODY_BYTES: usize = 256 << 20;
-/// Between two words about those who do not know the secret.
+/// Between two words about those who are refused.
 const TELL_AGAIN: Duration = Duration::from_secs(60);
 /// A door that nobody comes to for so long cannot be reached.
 const OUT_OF_REACH_AFTER: Duration = Duration::from_secs(5);
@@ -58,7 +58,7 @@ pub struct Asker {
 pub struct PeerDoor {
     security: PeerSecurity,
     switchboard: OnceLock<Arc<Switchboard>>,
-    /// When the log was last told of somebody who does not know the secret.
+    /// When the log was last told of somebody who is refused.
     told: Mutex<Option<Instant>>,
     /// How many connections lead here, and when the last one has ended.
     connections: Mutex<(usize, Instant)>,
@@ -154,14 +154,22 @@ impl PeerDoor {
 
     /// Somebody who does not know the secret may be a node that was given another one.
     fn tell_of_stranger(&self, node: Option<NodeId>) {
-        let mut told = self.told.lock();
-        if told.is_some_and(|at| at.elapsed() < TELL_AGAIN) {
+        if !self.may_tell() {
             return;
         }
-        *told = Some(Instant::now());
         let name = |node: NodeId| Some(self.switchboard.get()?.metadata().ok()?.state().nodes.get(&node)?.name.clone());
         let who = node.map_or_else(|| "somebody".to_owned(), |node| format!("node {}", name(node).unwrap_or_else(|| node.to_string())));
         tracing::warn!("{who} asks as a peer and is refused: {WRONG_SECRET}");
+    }
+
+    /// Whether the log may be told now of somebody who is refused; it is taken for told then.
+    pub(super) fn may_tell(&self) -> bool {
+        let mut told = self.told.lock();
+        let is_time = told.is_none_or(|at| at.elapsed() >= TELL_AGAIN);
+        if is_time {
+            *told = Some(Instant::now());
+        }
+        is_time
     }
 
     /// Answers one request.

@@ -19,15 +19,27 @@ pub(crate) fn with_way_out(failure: &Error) -> String {
         _ if RIDDLES.iter().any(|riddle| why.contains(riddle)) => {
             format!("{why}: one side uses TLS and the other does not (--rpc-tls-cert, --rpc-tls-key, --rpc-ca)")
         }
+        _ if let Some(way_out) = about_certificates(&why) => format!("{why}: {way_out}"),
         _ => why,
     }
+}
+
+/// Whose certificate was refused and what it needs, if that is the reason.
+pub(super) fn about_certificates(why: &str) -> Option<String> {
+    let is_of_certificates = |alert: &str| ["Certificate", "UnknownCA", "DecryptError"].iter().any(|word| alert.contains(word));
+    let (whose, judge) = match why.split_once("received fatal alert: ") {
+        Some((_, alert)) if is_of_certificates(alert) => ("this node's", "the peer's"),
+        _ if why.contains("invalid peer certificate") => ("a peer's", "this node's"),
+        _ => return None,
+    };
+    Some(format!("{whose} --rpc-tls-cert is refused: it must be of {judge} --rpc-ca, within its dates, and for both servers and clients"))
 }
 
 /// Whether a failure is an answer all the same: the node is there.
 pub(crate) fn is_answer(failure: &Error) -> bool {
     match failure {
         Error::Unreachable { why, .. } | Error::PeerFailed { why, .. } => {
-            why.starts_with(ANSWERED) || RIDDLES.iter().any(|riddle| why.contains(riddle))
+            why.starts_with(ANSWERED) || RIDDLES.iter().any(|riddle| why.contains(riddle)) || about_certificates(why).is_some()
         }
         _ => true,
     }

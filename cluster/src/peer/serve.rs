@@ -24,6 +24,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::AbortHandle;
 
 use crate::peer::client::{CONNECTION_WINDOW_BYTES, FRAME_BYTES, PING_AFTER, PING_TIMEOUT, STREAM_WINDOW_BYTES};
+use crate::peer::failure::about_certificates;
 use crate::peer::{PeerBody, PeerDoor};
 
 /// Connections at once.
@@ -64,7 +65,7 @@ pub async fn serve<F, Fut>(
         };
         match accepted {
             Ok((place, stream, peer)) => {
-                let (answer, tls, mut closed) = (answer.clone(), tls.clone(), closed.clone());
+                let (answer, tls, door, mut closed) = (answer.clone(), tls.clone(), door.clone(), closed.clone());
                 let is_peer = Arc::new(AtomicBool::new(false));
                 let caller = Caller { door: door.clone(), is_peer: is_peer.clone() };
                 let counted = door.note_connection();
@@ -74,7 +75,10 @@ pub async fn serve<F, Fut>(
                         served = connection(stream, tls, caller, answer) => served,
                     };
                     if let Err(error) = served {
-                        tracing::debug!(%peer, %error, "a peer's connection broke");
+                        match about_certificates(&error.to_string()).filter(|_| door.may_tell()) {
+                            Some(way_out) => tracing::warn!(%peer, %error, "{way_out}"),
+                            None => tracing::debug!(%peer, %error, "a peer's connection broke"),
+                        }
                     }
                     drop((place, counted));
                 });
