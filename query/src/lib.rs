@@ -10,7 +10,7 @@
 //! | `distribute`, `told` | queries over several nodes; errors on their way between them |
 //! | [`answer`] | rows on their way to the one who asked |
 //! | `dialect` | how statements are read |
-//! | `limits`, `copies` | is this text small and flat enough to be planned? |
+//! | `limits` | is this text small and flat enough to be planned? |
 //! | `command`, `carry_out` | `FLUSH`, `CREATE DATABASE`, … : what was said; having it done |
 //! | `allowed` | may this plan run? (nothing that writes, nothing that touches the server's files) |
 //! | [`memory`] | what queries may hold, what they do hold, and where they put the rest |
@@ -53,7 +53,6 @@ mod carry_out;
 mod casts;
 mod catalog;
 mod command;
-mod copies;
 mod corrections;
 mod dialect;
 mod distribute;

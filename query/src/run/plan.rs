@@ -206,7 +206,7 @@ pub(crate) fn parse(session: &SessionState, sql: &str) -> Result<Statement> {
                 floats::write_out(asked);
                 ignored::check(asked, session)?;
                 windows::write_out(asked)?;
-                crate::copies::check(asked)?;
+                limits::copies::check(asked)?;
                 wildcards::write_out(asked);
                 using::write_out(asked)?;
                 aliases::write_out(asked, session);

@@ -10,6 +10,8 @@
 //! the tokens, before anything recurses, rather too high than too low. Long IN lists and VALUES are flat and only bounded by the
 //! text's length; other lists are planned with the square of their length, and each item is a column of a batch.
 
+pub(crate) mod copies;
+
 use std::collections::HashMap;
 use std::ops::ControlFlow;
 
