@@ -167,7 +167,7 @@ fn shared_by_all(tables: &[TableWithJoins]) -> Vec<(String, Expr)> {
 }
 
 /// What stands before the columns of a table in their full names; `None`: they have none, or not all the same.
-pub(super) fn name_of(table: &TableFactor) -> Option<ObjectName> {
+pub(crate) fn name_of(table: &TableFactor) -> Option<ObjectName> {
     match table {
         TableFactor::Table { alias: Some(alias), .. }
         | TableFactor::Derived { alias: Some(alias), .. }

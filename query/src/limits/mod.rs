@@ -11,6 +11,7 @@
 //! text's length; other lists are planned with the square of their length, and each item is a column of a batch.
 
 pub(crate) mod copies;
+pub(crate) mod references;
 
 use std::collections::HashMap;
 use std::ops::ControlFlow;

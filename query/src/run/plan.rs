@@ -79,6 +79,7 @@ impl Question {
         let mut statement = parse(session, sql)?;
         if let Some(asked) = in_sql(&mut statement).filter(|_| !self.options.parameters.is_empty()) {
             parameters::put_in(asked, &self.options.parameters, self.engine.options.max_sql_bytes)?;
+            limits::references::check(asked)?;
         }
         Ok(statement)
     }
@@ -202,6 +203,7 @@ pub(crate) fn parse(session: &SessionState, sql: &str) -> Result<Statement> {
         (Some(mut statement), true) => {
             if let Some(asked) = in_sql(&mut statement) {
                 limits::check_lists(asked)?;
+                limits::references::check(asked)?;
                 short_texts::write_out(asked);
                 floats::write_out(asked);
                 ignored::check(asked, session)?;
