@@ -17,7 +17,7 @@ use datafusion::common::tree_node::{Transformed, TreeNode};
 use datafusion::common::{DFSchema, Result, ScalarValue};
 use datafusion::logical_expr::expr::{AggregateFunction, InList, WindowFunctionParams};
 use datafusion::logical_expr::utils::find_aggregate_exprs;
-use datafusion::logical_expr::{BinaryExpr, Expr, ExprSchemable, LogicalPlan, Operator, lit};
+use datafusion::logical_expr::{Aggregate, BinaryExpr, Distinct, DistinctOn, Expr, ExprSchemable, LogicalPlan, Operator, lit};
 use datafusion::optimizer::optimizer::ApplyOrder;
 use datafusion::optimizer::{AnalyzerRule, OptimizerConfig, OptimizerRule};
 
@@ -74,8 +74,13 @@ impl AnalyzerRule for OneZeroInKeys {
                     let is_changed = add_zero(sort.expr.iter_mut().rev().skip(1).map(|key| &mut key.expr), sort.input.schema());
                     Ok(Transformed::new_transformed(step, is_changed))
                 }
+                LogicalPlan::Distinct(Distinct::On(DistinctOn { on_expr, sort_expr: Some(order), input, .. })) => {
+                    let keys = order.iter_mut().rev().skip(1).map(|key| &mut key.expr).filter(|key| !on_expr.contains(key));
+                    let is_changed = add_zero(keys, input.schema());
+                    Ok(Transformed::new_transformed(step, is_changed))
+                }
                 LogicalPlan::Aggregate(aggregate) => {
-                    let (keys, schema) = (keys_before_others(&aggregate.aggr_expr), aggregate.input.schema().clone());
+                    let (keys, schema) = (keys_before_others(aggregate), aggregate.input.schema().clone());
                     if keys.is_empty() {
                         Ok(Transformed::no(step))
                     } else {
@@ -89,13 +94,13 @@ impl AnalyzerRule for OneZeroInKeys {
     }
 }
 
-/// What any of these aggregates is ordered by before something else.
-fn keys_before_others(aggregates: &[Expr]) -> HashSet<Expr> {
-    let orders = find_aggregate_exprs(aggregates).into_iter().filter_map(|call| match call {
+/// What any aggregate of a step is ordered by before something else; not the keys of its groups, which DataFusion must know again.
+fn keys_before_others(step: &Aggregate) -> HashSet<Expr> {
+    let orders = find_aggregate_exprs(&step.aggr_expr).into_iter().filter_map(|call| match call {
         Expr::AggregateFunction(call) => Some(call.params.order_by),
         _ => None,
     });
-    orders.flat_map(|order| order.into_iter().rev().skip(1)).map(|key| key.expr).collect()
+    orders.flat_map(|order| order.into_iter().rev().skip(1)).map(|key| key.expr).filter(|key| !step.group_expr.contains(key)).collect()
 }
 
 /// Such a key gets its zero where it is the last one, too: one sort must serve all aggregates.
