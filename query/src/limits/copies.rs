@@ -9,10 +9,11 @@ use std::ops::ControlFlow;
 
 use datafusion::sql::sqlparser::ast::{Expr, FunctionArg, FunctionArgExpr, FunctionArguments, Statement, Visit, Visitor};
 
+use super::PART_BYTES;
 use crate::Result;
 use crate::error::Error;
 
-/// Parts of expressions beyond those of the text. The longest IN list may stand twice.
+/// Parts of expressions beyond those of the text; a long value or name counts as several. The longest IN list may stand twice.
 const MAX_COPIES: usize = 1 << 19;
 /// An IN list of no more values becomes as many comparisons.
 const SHORT_LIST: usize = 3;
@@ -37,7 +38,11 @@ impl Visitor for Copies {
     fn pre_visit_expr(&mut self, expression: &Expr) -> ControlFlow<Error> {
         let times = self.times.last().unwrap_or(&1) * self.repeated.remove(&std::ptr::from_ref(expression)).unwrap_or(1);
         self.times.push(times);
-        self.copies += times - 1;
+        if times > 1 {
+            let has_text = matches!(expression, Expr::Value(_) | Expr::TypedString(_) | Expr::Identifier(_) | Expr::CompoundIdentifier(_));
+            let text_bytes = if has_text { expression.to_string().len() } else { 0 };
+            self.copies += (times - 1) * (1 + text_bytes / PART_BYTES);
+        }
         if self.copies > MAX_COPIES {
             let what = "BETWEEN, IN, CASE and coalesce within each other repeat their operands too often".to_owned();
             return ControlFlow::Break(Error::TooLarge { what, limit: MAX_COPIES, setting: "" });

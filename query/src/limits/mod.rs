@@ -11,6 +11,7 @@
 //! text's length; other lists are planned with the square of their length, and each item is a column of a batch.
 
 pub(crate) mod copies;
+mod inlined;
 pub(crate) mod references;
 
 use std::collections::HashMap;
@@ -19,8 +20,8 @@ use std::ops::ControlFlow;
 use datafusion::common::tree_node::TreeNodeRecursion;
 use datafusion::logical_expr::LogicalPlan;
 use datafusion::sql::sqlparser::ast::{
-    Expr, FunctionArg, FunctionArgExpr, FunctionArguments, GroupByExpr, NamedWindowExpr, OrderBy, OrderByKind, Query, Select, Statement,
-    Visit, Visitor, WindowSpec, WindowType,
+    Expr, Function, FunctionArg, FunctionArgExpr, FunctionArgumentClause, FunctionArguments, GroupByExpr, NamedWindowExpr, OrderBy,
+    OrderByExpr, OrderByKind, Query, Select, Statement, Visit, Visitor, WindowSpec, WindowType,
 };
 use datafusion::sql::sqlparser::keywords::Keyword;
 use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan, Tokenizer};
@@ -49,6 +50,10 @@ const MAX_ITEMS: usize = 4_096;
 const MAX_ALL_ITEMS: usize = 4 * MAX_ITEMS;
 /// Operators of a plan, each use of a WITH query counted.
 const MAX_PLAN_NODES: usize = 5_000;
+/// Bytes of the copies that stand in the place of names. The planner holds them a few times.
+const MAX_COPIED_BYTES: usize = 128 << 20;
+/// What a part of an expression takes in a plan, beside its text.
+const PART_BYTES: usize = 128;
 
 /// What was counted in one pair of parentheses; operators since the last comma or clause.
 #[derive(Default)]
@@ -306,6 +311,15 @@ fn is_computed(mut value: &Expr) -> bool {
     }
 }
 
+/// The keys of the ORDER BY in the parentheses of a call.
+fn order_of_call(expression: &Expr) -> impl Iterator<Item = &OrderByExpr> {
+    let clauses = match expression {
+        Expr::Function(Function { args: FunctionArguments::List(list), .. }) => list.clauses.as_slice(),
+        _ => &[],
+    };
+    clauses.iter().flat_map(|clause| if let FunctionArgumentClause::OrderBy(keys) = clause { keys.as_slice() } else { &[] })
+}
+
 impl Visitor for Lists {
     type Break = Error;
 
@@ -340,6 +354,7 @@ impl Visitor for Lists {
             }
             Expr::Array(list) => self.count(list.elem.iter().filter(|value| is_computed(value)).count()),
             Expr::Function(call) => {
+                self.count(order_of_call(expression).count().saturating_sub(1))?;
                 if let Some(WindowType::WindowSpec(window)) = &call.over {
                     self.count_window(window)?;
                 }
@@ -363,7 +378,7 @@ pub(crate) fn check_plan(plan: &LogicalPlan) -> Result<()> {
     })?;
     match nodes > MAX_PLAN_NODES {
         true => Err(too_large("the plan has too many steps", MAX_PLAN_NODES, "")),
-        false => Ok(()),
+        false => inlined::check(plan),
     }
 }
 

@@ -3,27 +3,24 @@
 //! The planner puts a copy of a column's expression wherever its alias or its number stands, the name of a table before each of its columns, and all
 //! columns for each `*`. Something long that is referred to often takes gigabytes so, within one step that no deadline interrupts.
 //!
-//! Names are not resolved here: each that some column was given may stand for the largest one, which counts rather too high than too low.
+//! Names are not resolved here: each that some column was given may stand for the largest one, which counts rather too high than too low. What is
+//! copied from one query into another is counted in the plan (`inlined`).
 
 use std::collections::HashSet;
 use std::ops::ControlFlow;
 
 use datafusion::sql::sqlparser::ast::{
-    Expr, GroupByExpr, OrderBy, OrderByKind, Query, Select, SelectItem, SetExpr, Statement, TableAlias, TableFactor, Visit, Visitor,
+    Expr, GroupByExpr, OrderBy, OrderByKind, Query, Select, SelectItem, Statement, TableAlias, TableFactor, Visit, Visitor,
     WildcardAdditionalOptions, visit_expressions,
 };
 
-use super::{MAX_RELATIONS, too_large};
+use super::{MAX_COPIED_BYTES, MAX_RELATIONS, PART_BYTES, order_of_call, too_large};
 use crate::Result;
 use crate::corrections::using::name_of;
 use crate::error::Error;
 
-/// Bytes of all copies of one column's expression. The planner holds them a few times.
-const MAX_COPIED_BYTES: usize = 128 << 20;
-/// What a part of an expression takes in a plan, beside its text.
-const PART_BYTES: usize = 128;
-/// Bytes of a table's name with its database and quotes, or of its alias.
-const MAX_TABLE_NAME_BYTES: usize = 2_048;
+/// Bytes of a table's name with its database and quotes, of its alias, or of a name in parentheses behind that.
+const MAX_NAME_BYTES: usize = 2_048;
 /// `*` and `t.*` in one SELECT.
 const MAX_WILDCARDS: usize = 2 * MAX_RELATIONS;
 
@@ -41,8 +38,6 @@ pub(crate) fn check(statement: &Statement) -> Result<()> {
 #[derive(Default)]
 struct Names {
     aliases: HashSet<String>,
-    /// Whether any name may: in a UNION that of a table's column stands for what the other side has in its place.
-    is_any: bool,
     /// Keys of GROUP BY and ORDER BY that count columns.
     numbers: usize,
 }
@@ -57,24 +52,15 @@ impl Names {
     fn count_in(&self, within: &impl Visit) -> Counted {
         let mut counted = Counted::default();
         let _ = visit_expressions(within, |part| {
-            let name = match part {
-                Expr::Identifier(name) => Some(name),
-                Expr::CompoundIdentifier(names) => names.last(),
-                _ => None,
-            };
             counted.parts += 1;
-            counted.references += usize::from(name.is_some_and(|name| self.is_any || self.aliases.contains(&name.value)));
+            counted.references += usize::from(matches!(part, Expr::Identifier(name) if self.aliases.contains(&name.value)));
             ControlFlow::<()>::Continue(())
         });
         counted
     }
 
-    fn note_columns(&mut self, table: &TableAlias) {
-        self.aliases.extend(table.columns.iter().map(|column| column.name.value.clone()));
-    }
-
     fn note_numbers<'a>(&mut self, keys: impl Iterator<Item = &'a Expr>) {
-        self.numbers += keys.filter(|key| matches!(key, Expr::Value(_) | Expr::Nested(_))).count();
+        self.numbers += keys.filter(|key| matches!(key, Expr::Value(_) | Expr::Nested(_) | Expr::UnaryOp { .. })).count();
     }
 }
 
@@ -82,8 +68,7 @@ impl Visitor for Names {
     type Break = Error;
 
     fn pre_visit_query(&mut self, query: &Query) -> ControlFlow<Error> {
-        self.is_any |= matches!(*query.body, SetExpr::SetOperation { .. });
-        query.with.iter().flat_map(|with| &with.cte_tables).for_each(|named| self.note_columns(&named.alias));
+        query.with.iter().flat_map(|with| &with.cte_tables).try_for_each(|named| check_columns(&named.alias))?;
         if let Some(OrderBy { kind: OrderByKind::Expressions(keys), .. }) = &query.order_by {
             self.note_numbers(keys.iter().map(|key| &key.expr));
         }
@@ -99,11 +84,7 @@ impl Visitor for Names {
             match item {
                 SelectItem::ExprWithAlias { alias, .. } => self.aliases.extend([alias.value.clone()]),
                 SelectItem::Wildcard(options) if *options == WildcardAdditionalOptions::default() => of_all += 1,
-                SelectItem::Wildcard(options) | SelectItem::QualifiedWildcard(_, options) => {
-                    wildcards += 1;
-                    self.aliases
-                        .extend(options.opt_replace.iter().flat_map(|replaced| &replaced.items).map(|item| item.column_name.value.clone()));
-                }
+                SelectItem::Wildcard(_) | SelectItem::QualifiedWildcard(..) => wildcards += 1,
                 _ => {}
             }
         }
@@ -119,12 +100,25 @@ impl Visitor for Names {
     fn pre_visit_table_factor(&mut self, table: &TableFactor) -> ControlFlow<Error> {
         use TableFactor::{Derived, NestedJoin, Table};
         if let Table { alias: Some(alias), .. } | Derived { alias: Some(alias), .. } | NestedJoin { alias: Some(alias), .. } = table {
-            self.note_columns(alias);
+            check_columns(alias)?;
         }
-        match name_of(table).is_some_and(|name| name.to_string().len() > MAX_TABLE_NAME_BYTES) {
-            true => ControlFlow::Break(too_large("too many bytes in the name of a table", MAX_TABLE_NAME_BYTES, "")),
-            false => ControlFlow::Continue(()),
-        }
+        check_name(name_of(table).map_or(0, |name| name.to_string().len()))
+    }
+
+    fn pre_visit_expr(&mut self, expression: &Expr) -> ControlFlow<Error> {
+        self.note_numbers(order_of_call(expression).map(|key| &key.expr));
+        ControlFlow::Continue(())
+    }
+}
+
+fn check_columns(table: &TableAlias) -> ControlFlow<Error> {
+    table.columns.iter().try_for_each(|column| check_name(column.name.value.len()))
+}
+
+fn check_name(bytes: usize) -> ControlFlow<Error> {
+    match bytes > MAX_NAME_BYTES {
+        true => ControlFlow::Break(too_large("too many bytes in the name of a table or of one of its columns", MAX_NAME_BYTES, "")),
+        false => ControlFlow::Continue(()),
     }
 }
 
@@ -171,11 +165,8 @@ mod tests {
             ("SELECT s || '@' FROM t GROUP BY #", "1"),
             ("SELECT s AS @ FROM t ORDER BY #", "1"),
             ("SELECT s || '@' AS x FROM t GROUP BY x HAVING 'a' IN (#)", "x"),
-            ("SELECT 1 FROM (SELECT x AS y FROM (SELECT s || '@' AS x FROM t)) q WHERE 'a' IN (#)", "q.y"),
-            ("SELECT 1 FROM (SELECT s || '@' FROM t) q(x) WHERE 'a' IN (#)", "x"),
-            ("WITH q(x) AS (SELECT s || '@' FROM t) SELECT 1 FROM q WHERE 'a' IN (#)", "x"),
-            ("SELECT 1 FROM (SELECT * REPLACE (s || '@' AS s) FROM t) WHERE 'a' IN (#)", "s"),
-            ("SELECT 1 FROM (SELECT s FROM t UNION ALL SELECT s || '@' FROM t) WHERE 'a' IN (#)", "s"),
+            ("SELECT s || '@' FROM t GROUP BY #", "+1"),
+            ("SELECT array_agg(1 ORDER BY #) FROM (SELECT s AS @ FROM t)", "1"),
         ] {
             let refused = [(400_000, 1_000), (400_000, 10), (100, 1_000)].map(|(letters, times)| is_refused(statement, letters, times));
             assert_eq!(refused, [true, false, false], "{statement:?}");
@@ -190,7 +181,13 @@ mod tests {
 
     #[test]
     fn wildcards_are_few_and_the_names_of_tables_short() {
-        for statement in [("SELECT # FROM t", "*"), ("SELECT # FROM t", "t.*"), ("SELECT t.* FROM @.t", ""), ("SELECT v FROM t AS @", "")] {
+        for statement in [
+            ("SELECT # FROM t", "*"),
+            ("SELECT # FROM t", "t.*"),
+            ("SELECT t.* FROM @.t", ""),
+            ("SELECT v FROM t AS @", ""),
+            ("SELECT 1 FROM t q(@)", ""),
+        ] {
             assert!(is_refused(statement, 3_000, 1_000) && !is_refused(statement, 255, 1), "{statement:?}");
         }
     }

@@ -79,6 +79,7 @@ impl Question {
         let mut statement = parse(session, sql)?;
         if let Some(asked) = in_sql(&mut statement).filter(|_| !self.options.parameters.is_empty()) {
             parameters::put_in(asked, &self.options.parameters, self.engine.options.max_sql_bytes)?;
+            limits::copies::check(asked)?;
             limits::references::check(asked)?;
         }
         Ok(statement)
@@ -203,12 +204,12 @@ pub(crate) fn parse(session: &SessionState, sql: &str) -> Result<Statement> {
         (Some(mut statement), true) => {
             if let Some(asked) = in_sql(&mut statement) {
                 limits::check_lists(asked)?;
-                limits::references::check(asked)?;
                 short_texts::write_out(asked);
                 floats::write_out(asked);
                 ignored::check(asked, session)?;
                 windows::write_out(asked)?;
                 limits::copies::check(asked)?;
+                limits::references::check(asked)?;
                 wildcards::write_out(asked);
                 using::write_out(asked)?;
                 aliases::write_out(asked, session);

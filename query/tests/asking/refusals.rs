@@ -313,3 +313,31 @@ async fn the_value_of_a_subquery_is_not_copied_without_bound() {
     assert!(refused.to_string().contains("the values of subqueries take more than"), "{refused}");
     node.cluster.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_the_planner_would_copy_by_the_gigabyte_is_refused() {
+    let node = Node::start().await;
+    node.write("t,device_id=a v=1 1").await;
+    let doubled = |times: usize, end: &str| {
+        let queries: String = (0..times).map(|i| format!(", c{} AS (SELECT x + x AS x FROM c{i})", i + 1)).collect();
+        format!("WITH c0 AS (SELECT v AS x FROM t){queries} SELECT x FROM c{times} {end}")
+    };
+    let long = format!("device_id || '{}'", "a".repeat(200_000));
+    let many = |item: &str| (0..1_000).map(|i| item.replace('#', &i.to_string())).collect::<Vec<_>>().join(", ");
+    for sql in [
+        doubled(20, "WHERE x > 0"),
+        doubled(20, "ORDER BY x"),
+        format!("SELECT ({})", doubled(20, "WHERE x > 0")),
+        format!("SELECT {long} FROM t GROUP BY {}", many("1")),
+        format!("SELECT 1 FROM (SELECT device_id FROM t UNION ALL SELECT {long} FROM t) WHERE 'a' IN ({})", many("device_id")),
+        format!("SELECT sum(v) OVER w AS x FROM t WINDOW w AS (PARTITION BY {long}) QUALIFY 1 IN ({})", many("x")),
+        format!("SELECT DISTINCT ON (v) {} FROM t ORDER BY v, {long}", many("v + #")),
+        format!("SELECT {}{long}{} FROM t", "coalesce(".repeat(10), ", 'b')".repeat(10)),
+    ] {
+        let e = error(&node, &sql).await;
+        assert!(matches!(e, Error::TooLarge { .. }), "{}: {e}", &sql[..60]);
+    }
+    assert_eq!(node.ask(&doubled(8, "WHERE x > 0 ORDER BY x")).await, "x\n256.0\n");
+    assert_eq!(node.ask(&doubled(20, "")).await, "x\n1048576.0\n");
+    node.cluster.shutdown().await;
+}
