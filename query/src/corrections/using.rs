@@ -9,7 +9,8 @@ use std::ops::ControlFlow;
 
 use datafusion::sql::sqlparser::ast::{
     ExcludeSelectItem, Expr, Ident, Join, JoinConstraint, JoinOperator, ObjectName, Query, Select, SelectItem,
-    SelectItemQualifiedWildcardKind, SetExpr, Statement, TableFactor, TableWithJoins, VisitMut, VisitorMut, WildcardAdditionalOptions,
+    SelectItemQualifiedWildcardKind, SetExpr, Statement, TableAlias, TableFactor, TableWithJoins, VisitMut, VisitorMut,
+    WildcardAdditionalOptions,
 };
 
 use super::call;
@@ -169,14 +170,21 @@ fn shared_by_all(tables: &[TableWithJoins]) -> Vec<(String, Expr)> {
 /// What stands before the columns of a table in their full names; `None`: they have none, or not all the same.
 pub(crate) fn name_of(table: &TableFactor) -> Option<ObjectName> {
     match table {
-        TableFactor::Table { alias: Some(alias), .. }
-        | TableFactor::Derived { alias: Some(alias), .. }
-        | TableFactor::NestedJoin { alias: Some(alias), .. }
-        | TableFactor::UNNEST { alias: Some(alias), .. }
-        | TableFactor::Function { alias: Some(alias), .. } => Some(ObjectName::from(alias.name.clone())),
+        _ if let Some(alias) = alias_of(table) => Some(ObjectName::from(alias.name.clone())),
         TableFactor::Table { name, args: None, .. } => Some(name.clone()),
         // The name that DataFusion gives to the rows of a function.
         TableFactor::Table { name, .. } => Some(ObjectName::from(Ident::new(format!("{name}()")))),
+        _ => None,
+    }
+}
+
+/// What stands behind a table in FROM, to name it and perhaps its columns.
+pub(crate) fn alias_of(table: &TableFactor) -> Option<&TableAlias> {
+    use TableFactor::{Derived, Function, NestedJoin, Table, UNNEST};
+    match table {
+        Table { alias, .. } | Derived { alias, .. } | NestedJoin { alias, .. } | UNNEST { alias, .. } | Function { alias, .. } => {
+            alias.as_ref()
+        }
         _ => None,
     }
 }

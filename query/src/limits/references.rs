@@ -16,7 +16,7 @@ use datafusion::sql::sqlparser::ast::{
 
 use super::{MAX_COPIED_BYTES, MAX_RELATIONS, PART_BYTES, order_of_call, too_large};
 use crate::Result;
-use crate::corrections::using::name_of;
+use crate::corrections::using::{alias_of, name_of};
 use crate::error::Error;
 
 /// Bytes of a table's name with its database and quotes, of its alias, or of a name in parentheses behind that.
@@ -98,10 +98,7 @@ impl Visitor for Names {
     }
 
     fn pre_visit_table_factor(&mut self, table: &TableFactor) -> ControlFlow<Error> {
-        use TableFactor::{Derived, NestedJoin, Table};
-        if let Table { alias: Some(alias), .. } | Derived { alias: Some(alias), .. } | NestedJoin { alias: Some(alias), .. } = table {
-            check_columns(alias)?;
-        }
+        alias_of(table).into_iter().try_for_each(check_columns)?;
         check_name(name_of(table).map_or(0, |name| name.to_string().len()))
     }
 
@@ -187,6 +184,8 @@ mod tests {
             ("SELECT t.* FROM @.t", ""),
             ("SELECT v FROM t AS @", ""),
             ("SELECT 1 FROM t q(@)", ""),
+            ("SELECT * FROM UNNEST([1]) q(@)", ""),
+            ("SELECT * FROM t, LATERAL f(1) q(@)", ""),
         ] {
             assert!(is_refused(statement, 3_000, 1_000) && !is_refused(statement, 255, 1), "{statement:?}");
         }
