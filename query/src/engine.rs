@@ -20,10 +20,7 @@ use tokio::runtime::{Handle, Runtime};
 use tokio::sync::{mpsc, oneshot};
 use tracing::Instrument;
 
-use crate::Result;
 use crate::answer::{Answer, Task, WAITING_BATCHES, overdue};
-use crate::begun::Begun;
-use crate::command;
 use crate::distribute::visits::Visits;
 use crate::distribute::whole::WentWhole;
 use crate::distribute::{self, Able, PeerService, Worker};
@@ -33,11 +30,13 @@ use crate::memory::spill;
 use crate::metrics::Metrics;
 use crate::panics::{self, Until};
 use crate::plan_cache::PlanCache;
+use crate::run::begun::Begun;
 use crate::run::{Question, Reach, drive};
 use crate::running::{Asked, Running};
 use crate::session::Sessions;
 use crate::sources::Sources;
 use crate::stop::Stop;
+use crate::{Result, command};
 
 /// Planning recurses over the statement; what `limits` lets through fits well into this.
 const STACK_BYTES: usize = 32 << 20;

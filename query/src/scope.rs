@@ -25,9 +25,9 @@ use crate::distribute::head::Head;
 use crate::distribute::{Placement, calls};
 use crate::engine::{Consistency, DEFAULT_MAX_LAG, Partial, RunOptions, Shortcuts};
 use crate::error::Error;
+use crate::error::told::Told;
 use crate::running::Ticket;
 use crate::stop::Stop;
-use crate::told::Told;
 
 /// Rows that the steps of a plan give at once, unless they are too wide for that ([`crate::wide_rows`]).
 pub(crate) const BATCH_ROWS: usize = 8_192;

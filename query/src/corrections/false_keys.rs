@@ -22,7 +22,7 @@ use datafusion::logical_expr::{
 use datafusion::optimizer::{AnalyzerRule, OptimizerConfig};
 use datafusion::sql::sqlparser::ast::TableFactor;
 
-use super::opaque::hidden;
+use super::orders::opaque::hidden;
 use super::plans::Rule;
 
 /// The planner of tables, and the rule. That comes after those of DataFusion, which find the keys again.

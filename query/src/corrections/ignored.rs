@@ -14,8 +14,8 @@ use datafusion::sql::sqlparser::ast::{
 use datafusion::sql::sqlparser::tokenizer::Span;
 
 use crate::Result;
-use crate::casts::MAX_DEPTH;
 use crate::error::Error;
+use crate::functions::casts::MAX_DEPTH;
 use crate::limits::check_relations;
 
 const EVERY_PAIR: &str = "JOIN needs ON or USING: CROSS JOIN is for every row with every other";

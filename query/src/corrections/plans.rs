@@ -41,8 +41,10 @@ use datafusion::physical_plan::projection::{ProjectionExec, ProjectionExpr, remo
 use datafusion::physical_plan::sorts::sort::SortExec;
 use datafusion::physical_plan::{ChildrenPropertiesMode, ExecutionPlan, ExecutionPlanProperties, Partitioning, ReplaceChildrenOptions};
 
-use super::window_limits::windows_of;
-use super::{false_keys, lists, may_fail, same_names, sides};
+use super::conditions::{lists, may_fail, sides};
+use super::false_keys;
+use super::names::same_names;
+use super::windows::window_limits::windows_of;
 
 /// Rows that a sort may keep in memory; for more it sorts all.
 const MAX_KEPT_ROWS: usize = 1_000_000;

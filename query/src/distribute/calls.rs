@@ -22,10 +22,10 @@ use crate::distribute::leaf::Leaf;
 use crate::distribute::rows::{self, Arriving, Batches};
 use crate::engine::{Parameter, numbers_of};
 use crate::error::Error;
+use crate::error::told::Told;
 use crate::running::Seen;
 use crate::scope::Scope;
 use crate::sources::RefusedLine;
-use crate::told::Told;
 
 /// Runs a statement and answers its rows.
 pub(crate) const RUN: &str = "/query/v1/run";

@@ -20,8 +20,8 @@ use tower::Service;
 use url::Url;
 
 use crate::distribute::calls::lost;
+use crate::error::told::Told;
 use crate::scope::Scope;
-use crate::told::Told;
 
 /// The request that brings a stage's task its plan, and that the task lives as long as.
 pub(super) const CHANNEL: &str = "/worker.WorkerService/CoordinatorChannel";

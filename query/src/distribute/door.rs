@@ -45,11 +45,11 @@ use crate::distribute::rows::{self, End};
 use crate::distribute::stage;
 use crate::engine::{Consistency, Engine, Inner, RunOptions, Verbs};
 use crate::error::Error;
+use crate::error::told::Told;
 use crate::panics::{self, Until};
 use crate::scope::Scope;
 use crate::shard_scan::{ScanParts, ShardScanExec};
 use crate::sweep::Wanted;
-use crate::told::Told;
 
 /// Stages of plans.
 const STAGES: &str = "/worker.WorkerService/";

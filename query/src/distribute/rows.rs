@@ -27,7 +27,7 @@ use tokio::sync::mpsc;
 use crate::Result;
 use crate::answer::Task;
 use crate::error::Error;
-use crate::told::Told;
+use crate::error::told::Told;
 use crate::wide_rows::trimmed;
 
 /// Frames that wait for a slow peer. All of a small answer (rows, their end, the trailers) goes out at once.

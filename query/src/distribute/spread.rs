@@ -42,9 +42,9 @@ use crate::distribute::leaf::Codec;
 use crate::distribute::{Course, gather, placement, stage};
 use crate::engine::{Consistency, Inner, Shortcuts};
 use crate::error::Error;
+use crate::error::told::Told;
 use crate::scope::Scope;
 use crate::shard_scan::{LAG_MS, ROWS_SCANNED, ScanParts, ShardScanExec};
-use crate::told::Told;
 
 /// How long the end of an answer waits for other nodes' figures; longer where they say how old the answer is.
 const FIGURES_PATIENCE: Duration = Duration::from_millis(200);

@@ -6,8 +6,8 @@ use arrow::error::ArrowError;
 use datafusion::common::DataFusionError;
 use model::ErrorKind;
 
+use super::told::Told;
 use super::{Error, Place, wording};
-use crate::told::Told;
 
 /// Functions of the language that are not built yet; DataFusion knows none of them.
 const LATER: [&str; 7] = ["time_bucket_gapfill", "locf", "interpolate", "first", "last", "rate", "delta"];

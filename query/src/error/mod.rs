@@ -1,6 +1,7 @@
 //! What goes wrong between a question and its answer, and where in the text.
 
 mod engine;
+pub(crate) mod told;
 mod wording;
 
 use std::time::Duration;

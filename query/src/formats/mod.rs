@@ -15,8 +15,8 @@ use datafusion::arrow::datatypes::{DataType, SchemaRef};
 
 pub(crate) use self::accept::preferred;
 use crate::Result;
-use crate::casts::MAX_DEPTH;
 use crate::error::Error;
+use crate::functions::casts::MAX_DEPTH;
 
 /// How an answer is written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -161,7 +161,7 @@ fn flat(written: &RawValue) -> serde_json::Result<Value> {
 
 /// `5s`, `500ms`, or a number of seconds.
 fn span(text: &str) -> Option<Duration> {
-    if let Some(nanoseconds) = crate::time_bucket::nanoseconds(text) {
+    if let Some(nanoseconds) = crate::functions::time_bucket::nanoseconds(text) {
         return Some(Duration::from_nanos(nanoseconds as u64));
     }
     text.parse().ok().filter(|s: &f64| *s > 0.0).and_then(|s| Duration::try_from_secs_f64(s).ok())

@@ -83,7 +83,7 @@ mod tests {
     use datafusion::sql::sqlparser::parser::Parser;
 
     use super::*;
-    use crate::dialect::Statements;
+    use crate::run::dialect::Statements;
 
     #[test]
     fn what_doubles_with_each_level_is_refused_and_what_only_grows_is_not() {

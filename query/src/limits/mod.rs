@@ -27,8 +27,8 @@ use datafusion::sql::sqlparser::keywords::Keyword;
 use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan, Tokenizer};
 
 use crate::Result;
-use crate::dialect::Statements;
 use crate::error::Error;
+use crate::run::dialect::Statements;
 
 /// Operators of one kind in one expression, between two commas, and in what it has in parentheses.
 const MAX_CHAIN: usize = 1_000;

@@ -16,7 +16,7 @@ use datafusion::sql::sqlparser::ast::{
 
 use super::{MAX_COPIED_BYTES, MAX_RELATIONS, PART_BYTES, order_of_call, too_large};
 use crate::Result;
-use crate::corrections::using::{alias_of, name_of};
+use crate::corrections::names::using::{alias_of, name_of};
 use crate::error::Error;
 
 /// Bytes of a table's name with its database and quotes, of its alias, or of a name in parentheses behind that.
@@ -148,7 +148,7 @@ mod tests {
     use datafusion::sql::sqlparser::parser::Parser;
 
     use super::*;
-    use crate::dialect::Statements;
+    use crate::run::dialect::Statements;
 
     /// `@` is so many letters, and `#` so many of `item`.
     fn is_refused((pattern, item): (&str, &str), letters: usize, times: usize) -> bool {

@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 
 use model::{NodeId, ShardId};
 
+use super::begun::{Answering, Bound, Held, name_shards};
 use super::{Attempt, Question, Reach};
-use crate::begun::{Answering, Bound, Held, name_shards};
 use crate::distribute::Avoid;
 use crate::distribute::placement::any_replica;
 use crate::engine::{Consistency, Partial};

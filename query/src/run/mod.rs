@@ -2,10 +2,21 @@
 //!
 //! The steps are [`Question::begin`] and [`Question::execute`]. More rows than make one batch, or the end, are awaited before the asker hears
 //! anything, because until then a query can begin [`anew`].
+//!
+//! | file | answers |
+//! |---|---|
+//! | `dialect`, `parameters`, `plan` | how a statement is read, gets its values and becomes a plan |
+//! | `allowed` | may this plan run? (nothing that writes, nothing that touches the server's files) |
+//! | `subqueries` | those that stand for one value, answered first |
+//! | `begun` | the answer from its first rows on |
 
+pub(crate) mod allowed;
 mod anew;
+pub(crate) mod begun;
+pub(crate) mod dialect;
 mod parameters;
 pub(crate) mod plan;
+mod subqueries;
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -27,10 +38,10 @@ use datafusion::sql::sqlparser::tokenizer::TokenWithSpan;
 use futures::{TryStreamExt, stream};
 use model::{NodeId, ShardId, Timestamp};
 
-use crate::begun::{Answering, Asker, Bound, Held, Rows, log};
-use crate::carry_out::carry_out;
+use self::begun::{Answering, Asker, Bound, Held, Rows, log};
 use crate::catalog::{is_asked_about, is_readable};
 use crate::command::Command;
+use crate::command::carry_out::carry_out;
 use crate::distribute::placement::{only_scans, shards_of};
 use crate::distribute::{Avoid, Course, Placement, Purpose, calls, explained, spread, unless_refused};
 use crate::engine::{Consistency, DEFAULT_MAX_LAG, Inner, Partial, RunOptions, Shortcuts, Verbs};

@@ -18,16 +18,20 @@ use datafusion::sql::sqlparser::ast;
 use futures::TryStreamExt;
 use futures::future::try_join_all;
 
-use super::{Question, parameters};
-use crate::corrections::natural::PlainNames;
-use crate::corrections::{aliases, first_rows, floats, ignored, named_casts, not_in, short_texts, using, wildcards, windows};
-use crate::dialect::Statements;
+use super::dialect::Statements;
+use super::subqueries::{Answers, subqueries};
+use super::{Question, allowed, parameters};
+use crate::corrections::names::natural::PlainNames;
+use crate::corrections::names::{aliases, named_casts, using, wildcards};
+use crate::corrections::numbers::floats;
+use crate::corrections::subqueries::{first_rows, not_in};
+use crate::corrections::windows::named_windows;
+use crate::corrections::{ignored, short_texts};
 use crate::distribute::placement::shards_of;
 use crate::distribute::{Course, gathered};
 use crate::error::Error;
 use crate::scope::{OrderUse, Scope};
-use crate::subqueries::{Answers, subqueries};
-use crate::{Result, allowed, limits};
+use crate::{Result, limits};
 
 impl Question {
     /// The plan of a statement, and whether values stand in it that were asked for first.
@@ -207,7 +211,7 @@ pub(crate) fn parse(session: &SessionState, sql: &str) -> Result<Statement> {
                 short_texts::write_out(asked);
                 floats::write_out(asked);
                 ignored::check(asked, session)?;
-                windows::write_out(asked)?;
+                named_windows::write_out(asked)?;
                 limits::copies::check(asked)?;
                 limits::references::check(asked)?;
                 wildcards::write_out(asked);

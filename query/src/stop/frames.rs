@@ -18,7 +18,7 @@ use datafusion::logical_expr::{
 };
 
 use super::{Stop, hand_on};
-use crate::corrections::moving;
+use crate::corrections::windows::moving;
 use crate::error::Error;
 
 /// The plan, once it is optimised, with such aggregates in all its windows. These are never sent to another node.

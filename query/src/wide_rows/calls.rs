@@ -14,8 +14,8 @@ use datafusion::logical_expr::{ColumnarValue, Expr, ExprSchemable, LogicalPlan};
 use super::MAX_WHOLE_BYTES;
 use super::bytes::{is_copied, is_shared, shared_texts};
 use crate::expressions::changed;
+use crate::functions::unchanged::Unchanged;
 use crate::stop;
-use crate::unchanged::Unchanged;
 
 /// Such expressions of a plan that need not ask.
 const FEW: usize = 4;
