@@ -30,10 +30,10 @@ use storage::{Adopted, Snapshot};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::blocking::blocking;
-use crate::members::near;
+use crate::directory::blocking::blocking;
 use crate::node::Cluster;
 use crate::peer::{Lane, PeerBody, Peers, whole};
+use crate::placement::members::near;
 use crate::replica::Replica;
 use crate::{Error, Result};
 

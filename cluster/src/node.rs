@@ -11,7 +11,7 @@
 //!
 //! The groups and the way to peers run on a small runtime of their own, so that they never wait behind a query; what
 //! blocks on the disk runs on threads of its own (`upkeep/`). What is asked here of a shard is asked wherever the shard
-//! is led (`forward.rs`), but for [`Cluster::read`], which reads this node's own replica.
+//! is led (`forward/mod.rs`), but for [`Cluster::read`], which reads this node's own replica.
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -25,7 +25,6 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::cutoffs::Cutoffs;
 use crate::forward::Forwards;
 use crate::group::{self, GroupId};
 use crate::metadata::Metadata;
@@ -36,12 +35,13 @@ use crate::nodes::{NodeInfo, NodeState};
 use crate::options::ClusterOptions;
 use crate::peer::Peers;
 use crate::read_point::ReadPoint;
+use crate::read_point::stale::Heard;
 use crate::replica::Replica;
 use crate::residents::Residents;
 use crate::shard_map::ShardMap;
-use crate::stale::Heard;
 use crate::start::{self, Shared};
 use crate::upkeep::Upkeep;
+use crate::upkeep::cutoffs::Cutoffs;
 use crate::{Error, Result};
 
 /// Where the time of day comes from; the real one is made in `alluvium`.

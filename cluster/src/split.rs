@@ -28,10 +28,10 @@ use storage::manifest::Manifest;
 use storage::{HashRange, Split, SplitOff};
 use tokio::time::Instant;
 
-use crate::blocking::blocking;
+use crate::directory::blocking::blocking;
+use crate::directory::identity::take_replica;
 use crate::group::{self, GroupId, Member, Membership, log_id};
-use crate::identity::take_replica;
-use crate::log_record::{decode_membership, encode_membership};
+use crate::log_store::log_record::{decode_membership, encode_membership};
 use crate::metadata::command::{Command, Decided};
 use crate::metadata::{Placement, Splitting, State};
 use crate::node::Cluster;
@@ -224,7 +224,7 @@ impl Cluster {
             // The split entry may be in the log and not applied yet.
             replica.read().await?;
             if range.version > store.range().version {
-                // A replica that never had it was made the only one (`recover.rs`), and ended before it was told its range.
+                // A replica that never had it was made the only one (`recover/mod.rs`), and ended before it was told its range.
                 replica.propose(Entry::Range(HashRange { start: range.start, last: range.last, version: range.version })).await?;
                 tracing::warn!(%shard, "a split that this shard has lost has still taken place");
             }

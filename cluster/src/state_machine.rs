@@ -21,12 +21,12 @@ use storage::entry::{Entry, Outcome};
 use tokio::sync::Notify;
 
 use crate::Result;
-use crate::blocking::beside;
+use crate::directory::blocking::beside;
 use crate::group::{Answer, Content, LogId, RaftEntry, Snapshot, SnapshotMeta, StoredMembership, Types, log_id};
 use crate::health::GroupHealth;
-use crate::log_record::{decode_membership, encode_membership};
 use crate::log_store::bytes_of;
-use crate::memtables::Share;
+use crate::log_store::log_record::{decode_membership, encode_membership};
+use crate::residents::memtables::Share;
 use crate::upkeep::Ask;
 
 /// Bytes of entries that are applied before the thread's other tasks get their turn: a few milliseconds. After a restart there are
@@ -231,7 +231,7 @@ mod tests {
     use crate::group::{GroupKind, Proposal};
     use crate::health::Health;
     use crate::log_store::{LogStore, ToldOfFailures};
-    use crate::memtables::Memtables;
+    use crate::residents::memtables::Memtables;
 
     const ENTRIES: u64 = 100;
 

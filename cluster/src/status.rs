@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use storage::HashRange;
 use storage::manifest::FileMeta;
 
-use crate::blocking::blocking;
+use crate::directory::blocking::blocking;
 use crate::metadata::State;
 use crate::moves::MoveKind;
 use crate::nodes::NodeState;

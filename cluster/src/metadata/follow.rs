@@ -17,7 +17,7 @@ use model::NodeId;
 use super::news::News;
 use super::{Metadata, Published, recover};
 use crate::Error;
-use crate::blocking::blocking;
+use crate::directory::blocking::blocking;
 use crate::nodes::{NodeInfo, NodeState};
 use crate::peer::{Lane, Peers};
 

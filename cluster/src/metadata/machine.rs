@@ -28,10 +28,10 @@ use super::command::Command;
 use super::news::{Decisions, News, Recent};
 use super::state::State;
 use crate::Result;
-use crate::blocking::{beside, blocking};
+use crate::directory::blocking::{beside, blocking};
+use crate::directory::state_file::{self, StateFile};
 use crate::group::{Answer, Content, LogId, Snapshot, SnapshotMeta, StoredMembership, Types, log_id};
-use crate::log_record::{MEMBERSHIP, NORMAL, decode_membership, encode_membership};
-use crate::state_file::{self, StateFile};
+use crate::log_store::log_record::{MEMBERSHIP, NORMAL, decode_membership, encode_membership};
 
 /// What the group's readers see: the newest state, and how far it has come.
 #[derive(Default)]

@@ -19,9 +19,8 @@ use tokio::time::Instant;
 use super::command::{Command, OVERHEAD_BYTES, bytes_of};
 use super::machine::Shown;
 use super::{Member, Metadata, State, follow};
-use crate::blocking::blocking;
-use crate::group;
-use crate::{Error, Result};
+use crate::directory::blocking::blocking;
+use crate::{Error, Result, group};
 
 /// Bytes of commands that are kept for those who follow, about. Who lacks more gets the whole state.
 const RECENT_BYTES: usize = 4 << 20;

@@ -1,6 +1,6 @@
 //! Has the metadata group go on with one member where its majority is gone for ever, on an operator's word.
 //!
-//! Shards are recovered by what this group decides (`recover.rs`), so it is the first to go on. It goes on from the newest state that
+//! Shards are recovered by what this group decides (`recover/mod.rs`), so it is the first to go on. It goes on from the newest state that
 //! anybody in reach shows, with what the log of the one that goes on has beyond: nodes that are no members know what was decided too.
 //! What was decided after that is lost, and who learned of it may be anywhere: entries of shards name tables that are not known any more.
 //! So the numbers that may have been given out are skipped, and the group's log goes on far above its end: whoever has heard
@@ -31,20 +31,20 @@ use storage::disk::Disk;
 use storage::wal::{Syncer, WalOptions};
 
 use super::{Member, Metadata, MetadataMachine, Shown, State};
+use crate::directory::identity::Identity;
+use crate::directory::state_file::{self, StateFile};
 use crate::forward::Leading;
 use crate::group::{
     self, Content, GroupId, GroupKind, METADATA, Membership, NOBODY, Snapshot, SnapshotMeta, StoredMembership, Vote, log_id,
 };
 use crate::health::Health;
-use crate::identity::Identity;
 use crate::log_store::{LogStore, ToldOfFailures};
 use crate::node::Cluster;
 use crate::nodes::NodeInfo;
-use crate::pauses::{PAUSE, unless_paused};
 use crate::peer::{Lane, Peers};
+use crate::recover::pauses::{PAUSE, unless_paused};
 use crate::recover::{choose, go_on_alone};
 use crate::start::{METADATA_SEGMENT_BYTES, founding_replica};
-use crate::state_file::{self, StateFile};
 use crate::{Error, Result};
 
 /// How long a node may take to say what it has: it is done once, and who does not answer is given up.

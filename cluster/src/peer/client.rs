@@ -74,7 +74,7 @@ impl Lane {
     /// After how long a silence a peer is asked for a sign of life, and how long it may take.
     fn pings(self) -> (Duration, Duration) {
         let (after, within) = match self {
-            // A leader that hangs is noticed before its lease has passed (`dead_leaders.rs`).
+            // A leader that hangs is noticed before its lease has passed (`group/dead_leaders.rs`).
             Lane::Votes => (150, 350),
             // Clients wait, and when the connection breaks there is another leader.
             Lane::Asks | Lane::Statements => (250, 500),

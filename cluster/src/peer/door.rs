@@ -10,7 +10,7 @@
 //! /peer/v1/raft/GROUP/{append, stream, vote, pre-vote, snapshot, transfer}    raft.rs, network.rs
 //! /peer/v1/raft/GROUP/voted                            leadership.rs
 //! /peer/v1/raft/GROUP/WHAT/REPLICA                     the same of this replica and no other
-//! /peer/v1/shards/N/{write, propose, flush, compact, fetch, snapshot, file, leader, recover}   forward.rs, files.rs, recover.rs
+//! /peer/v1/shards/N/{write, propose, flush, compact, fetch, snapshot, file, leader, recover}   forward/, files.rs, recover/
 //! /peer/v1/clock                                       what time it is there (cutoffs.rs)
 //! /peer/v1/status                                      figures for the system tables
 //! ```
@@ -30,13 +30,13 @@ use model::{NodeId, ReplicaId, ShardId};
 use parking_lot::Mutex;
 use subtle::ConstantTimeEq;
 
+use super::switchboard::Switchboard;
 use crate::group::GroupId;
-use crate::members::RESTS;
 use crate::metadata::news::Listener;
 use crate::peer::{
     CLUSTER_HEADER, FORMAT_HEADER, NODE_HEADER, PEER_FORMAT, PeerBody, PeerSecurity, TO_HEADER, WRONG_SECRET, raft, refusal, whole,
 };
-use crate::switchboard::Switchboard;
+use crate::placement::members::RESTS;
 use crate::upkeep::Chore;
 use crate::{Error, Result, trace};
 
@@ -91,7 +91,7 @@ impl PeerDoor {
         Connection(self.clone())
     }
 
-    /// Whether nobody has been connected for a while. Whoever follows this node keeps a connection (`dead_leaders.rs`), if he can.
+    /// Whether nobody has been connected for a while. Whoever follows this node keeps a connection (`group/dead_leaders.rs`), if he can.
     pub(crate) fn is_out_of_reach(&self) -> bool {
         let (connections, since) = *self.connections.lock();
         connections == 0 && since.elapsed() >= OUT_OF_REACH_AFTER

@@ -6,6 +6,7 @@
 //! | [`door`] | who may speak, and what is asked: the paths under `/peer/v1` |
 //! | [`serve`](self::serve) | the port |
 //! | `raft`, `wire` | what raft's members are asked; their messages as bytes |
+//! | `switchboard` | what a request is put through to |
 //! | `body` | a body, sent and read whole |
 //! | `refusal` | an error on its way to another node |
 //! | `failure` | what it tells that a node could not be asked |
@@ -21,6 +22,7 @@ pub(crate) mod failure;
 mod raft;
 pub(crate) mod refusal;
 pub mod serve;
+pub(crate) mod switchboard;
 pub(crate) mod wire;
 
 use std::fmt;

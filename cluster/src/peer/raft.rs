@@ -18,11 +18,10 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 
+use super::switchboard::{Admitted, Connected, GroupHandle, Switchboard};
 use crate::group::{GroupId, GroupKind, Snapshot, Types, Vote};
-use crate::peer::PeerBody;
 use crate::peer::door::{Asker, answer, done, read, unreadable};
-use crate::peer::wire;
-use crate::switchboard::{Admitted, Connected, GroupHandle, Switchboard};
+use crate::peer::{PeerBody, wire};
 use crate::{Error, Result};
 
 /// Answers a message to this node's member of a group, or to one replica of it `only`.
@@ -41,7 +40,7 @@ pub(super) async fn route(
         let why = format!("its replica of group {group} came in the place of the one that is meant");
         return Err(Error::Unreachable { node: "this node".to_owned(), why });
     }
-    // What was given up may come back all the same: it is not heard (`recover.rs`).
+    // What was given up may come back all the same: it is not heard (`recover/mod.rs`).
     let gone = switchboard.metadata().is_ok_and(|metadata| metadata.state().has_given_up(asker.node));
     if gone {
         return Err(Error::Unreachable { node: "this node".to_owned(), why: format!("node {} is gone, the cluster says", asker.node) });

@@ -5,7 +5,7 @@
 //! log id    | there u8 | term u64 | index u64 |
 //! append    | length u32 | vote | previous log id | commit log id | entries u32 | entry … |
 //! entry     | kind u8 | term u64 | index u64 | length u32 | trace length u8 | trace … | payload … |
-//!             kind and payload as in the log (`log_record.rs`), the trace as a `traceparent` names it
+//!             kind and payload as in the log (`log_store/log_record.rs`), the trace as a `traceparent` names it
 //! answer    | kind u8: 0 kept up to, 1 conflict at, 2 higher vote, 3 no more | log id or vote, padded to 17 bytes |
 //! ask       | vote | last log id | leadership transfer u8 |                   for a vote, or before asking for one
 //! granted   | vote | last log id | granted u8 |
@@ -26,7 +26,7 @@ use openraft::vote::RaftLeaderId;
 use storage::wal::Record;
 
 use crate::group::{GroupKind, LogId, RaftEntry, Snapshot, SnapshotMeta, Types, Vote, log_id};
-use crate::log_record::{decode_entry, decode_membership, encode_membership, encode_payload};
+use crate::log_store::log_record::{decode_entry, decode_membership, encode_membership, encode_payload};
 use crate::log_store::trace_of;
 
 /// An append message carries entries of a few megabytes at most; beyond this it is none.

@@ -2,11 +2,13 @@
 //!
 //! A write is let in where there is memory for it (`memory.rs`). Writes that wait together become one entry of the log (`queue.rs`);
 //! an entry of upkeep is proposed alone, and both are answered (`write.rs`). Who leads and who belongs to the group is in
-//! `membership.rs`.
+//! `membership.rs`. How much goes into one entry is in `together.rs`, what fits none in `pieces.rs`.
 
 mod membership;
 mod memory;
+pub(crate) mod pieces;
 mod queue;
+pub(crate) mod together;
 mod write;
 
 use std::sync::Arc;
@@ -23,15 +25,15 @@ use tokio::sync::{Notify, RwLock};
 pub(crate) use self::membership::CUT_OFF_AFTER;
 use self::memory::Refusal;
 use self::queue::Queue;
+use crate::directory::room::Room;
 use crate::files::Arriving;
 use crate::forward::Has;
 use crate::group::Types;
+use crate::group::leadership::Leadership;
 use crate::health::{GroupHealth, Health};
-use crate::leadership::Leadership;
 use crate::log_store::Log;
 use crate::metrics::Metrics;
 use crate::node::Clock;
-use crate::room::Room;
 use crate::state_machine::{Progress, ShardMachine};
 use crate::{Error, Result};
 
@@ -177,7 +179,7 @@ impl Replica {
         knows.then(|| flushed.max(LogIndex(self.parts.progress.newest_files.load(Ordering::Acquire))))
     }
 
-    /// What the shard holds now, without asking whether that is the newest: see `read_point.rs`.
+    /// What the shard holds now, without asking whether that is the newest: see `read_point/mod.rs`.
     pub(crate) fn view(&self) -> View {
         self.parts.store.view()
     }

@@ -18,11 +18,11 @@ use openraft::raft::ClientWriteResult;
 use storage::entry::{Entry, MAX_ENTRY_BYTES, Piece, WritePart};
 use tokio::sync::oneshot;
 
+use super::pieces::{MAX_PART_BYTES, PART_OVERHEAD_BYTES};
+use super::together::{Waits, take_together};
 use super::{LOG_SLACK_BYTES, Replica};
 use crate::group::{Answer, Proposal, Reply, Types};
 use crate::node::Applied;
-use crate::pieces::{MAX_PART_BYTES, PART_OVERHEAD_BYTES};
-use crate::together::{Waits, take_together};
 use crate::{Error, Result, trace};
 
 /// Groups of one shard on their way at once: one syncs while the other is copied and applied.

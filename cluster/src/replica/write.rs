@@ -12,10 +12,10 @@ use storage::wal::record::MAX_PAYLOAD_BYTES;
 use tokio::sync::oneshot;
 
 use super::Replica;
+use super::pieces::{MAX_PART_BYTES, PART_OVERHEAD_BYTES, bytes_of, cut};
 use super::queue::{Answered, Points, Unanswered, Waiting, form_in_time};
 use crate::group::{Answer, Proposal, Types};
 use crate::node::Applied;
-use crate::pieces::{MAX_PART_BYTES, PART_OVERHEAD_BYTES, bytes_of, cut};
 use crate::{Error, Result};
 
 impl Replica {

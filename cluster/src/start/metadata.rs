@@ -13,20 +13,20 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::errors::Fatal;
 use tokio::time::Instant;
 
+use super::bootstrap::{self, Belongs};
 use super::{Shared, is_empty, make_dir};
-use crate::blocking::blocking;
-use crate::bootstrap::{self, Belongs};
+use crate::directory::blocking::blocking;
+use crate::group::leadership::Leadership;
+use crate::group::network::GroupNetwork;
 use crate::group::{self, Founding, GroupId, GroupKind, METADATA, Types};
 use crate::health::Health;
-use crate::leadership::Leadership;
 use crate::log_store::{LogStore, ToldOfFailures};
 use crate::metadata::command::Command;
 use crate::metadata::{self, Metadata, MetadataMachine, Published};
-use crate::network::GroupNetwork;
 use crate::nodes::{NodeInfo, NodeState};
 use crate::peer::failure::{is_answer, with_way_out};
+use crate::peer::switchboard::{GroupHandle, Switchboard};
 use crate::shard_map::ShardMap;
-use crate::switchboard::{GroupHandle, Switchboard};
 use crate::{Error, Result};
 
 /// First and largest segment of the metadata group's log.

@@ -4,8 +4,11 @@
 //! belongs to its cluster, knows what the metadata group has decided, and its replicas are open and have what their leaders had
 //! when they said that they lead: whoever stops one node after the other then never stops a majority. Groups whose other
 //! members are still starting find their leader later. A damaged metadata group keeps the node from starting, because
-//! without it no row has a name; a damaged shard does not (`residents.rs`).
+//! without it no row has a name; a damaged shard does not (`residents/mod.rs`).
+//!
+//! How nodes find each other and found a cluster is in `bootstrap.rs`.
 
+pub(crate) mod bootstrap;
 mod metadata;
 mod shared;
 
@@ -19,28 +22,29 @@ use storage::disk::WatchedDisk;
 use storage::wal::Syncer;
 use tokio::runtime::Handle;
 
+use self::bootstrap::{Belongs, Introduction};
 pub(crate) use self::metadata::METADATA_SEGMENT_BYTES;
 pub(crate) use self::shared::{Shared, founding_replica, is_empty, make_dir};
-use crate::Result;
-use crate::bootstrap::{Belongs, Introduction};
 use crate::clock::SteadyClock;
-use crate::cutoffs::Cutoffs;
+use crate::directory::identity::{Chance, Identity, KnownReplicas};
+use crate::directory::room::Room;
+use crate::directory::watchdog::Watchdog;
 use crate::forward::Forwards;
+use crate::group::dead_leaders;
 use crate::health::Health;
-use crate::identity::{Chance, Identity, KnownReplicas};
-use crate::memtables::Memtables;
 use crate::metrics::Metrics;
 use crate::node::Cluster;
 use crate::nodes::{NodeInfo, NodeState, Roles};
 use crate::options::ClusterOptions;
 use crate::peer::Peers;
 use crate::peer::client::Runtimes;
+use crate::peer::switchboard::Switchboard;
+use crate::placement::{members, places};
+use crate::residents::memtables::Memtables;
 use crate::residents::{self, Residents};
-use crate::room::Room;
-use crate::switchboard::Switchboard;
 use crate::upkeep::Permits;
-use crate::watchdog::Watchdog;
-use crate::{dead_leaders, members, places, split};
+use crate::upkeep::cutoffs::Cutoffs;
+use crate::{Result, split};
 
 /// Free bytes below which no write is let in.
 const RESERVE_BYTES: u64 = 32 << 20;

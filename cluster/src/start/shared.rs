@@ -12,20 +12,21 @@ use storage::wal::{Syncer, WalOptions};
 use tokio::runtime::Handle;
 use xxhash_rust::xxh3::xxh3_128;
 
+use crate::Result;
+use crate::directory::identity::{Chance, KnownReplicas};
+use crate::directory::room::Room;
+use crate::directory::state_file::shard_of;
+use crate::directory::watchdog::Watchdog;
 use crate::group::{GroupId, Member};
 use crate::health::Health;
-use crate::identity::{Chance, KnownReplicas};
-use crate::memtables::Memtables;
 use crate::metrics::Metrics;
 use crate::nodes::NodeInfo;
 use crate::options::ClusterOptions;
 use crate::peer::Peers;
-use crate::room::Room;
-use crate::state_file::shard_of;
-use crate::switchboard::Switchboard;
+use crate::peer::switchboard::Switchboard;
+use crate::residents::departed;
+use crate::residents::memtables::Memtables;
 use crate::upkeep::Permits;
-use crate::watchdog::Watchdog;
-use crate::{Result, departed};
 
 /// What all groups of the node share.
 pub(crate) struct Shared {

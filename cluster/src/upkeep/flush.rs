@@ -12,12 +12,11 @@ use storage::Adopted;
 use storage::entry::{Entry, Outcome};
 use tokio::time::Instant;
 
+use super::repair::Repairs;
 use super::{Ask, Chore, Done, LOOK_EVERY, RETRY_FIRST, RETRY_LONGEST, Retry, Unapplied, Work, tell, written};
 use crate::files::{self, Lacks};
-use crate::group;
 use crate::metadata::State;
-use crate::repair::Repairs;
-use crate::{Error, Result};
+use crate::{Error, Result, group};
 
 /// Points do not stay in memory alone for longer than this.
 const SEAL_AFTER: Duration = Duration::from_secs(600);

@@ -7,10 +7,14 @@
 //! Both threads only propose; every replica applies. A flush that finds no room, or whose files the disk refuses, is tried again with
 //! growing pauses. A damaged file is repaired (`repair.rs`) and left alone until then; any other damage stops this shard, and the
 //! others go on.
+//!
+//! Which rows are too old is decided for whole databases, in `cutoffs.rs`.
 
 mod compact;
+pub(crate) mod cutoffs;
 mod flush;
 mod permits;
+mod repair;
 mod retry;
 
 use std::cell::Cell;

@@ -1,8 +1,12 @@
 //! The point at which a query reads a shard: everything acknowledged before it is in the view (docs/rules.md#9).
 //!
 //! A leader answers a write only after it has applied it. So what it has applied is the read point, once it has applied all
-//! from before it led, and as long as nobody else leads (`leadership.rs`). The others are asked about that while the query works
+//! from before it led, and as long as nobody else leads (`group/leadership.rs`). The others are asked about that while the query works
 //! with the view already: it was taken after the query came, so a term that is still this member's afterwards was so then.
+//!
+//! What a follower may answer, for `consistency=stale`, is in `stale.rs`.
+
+pub(crate) mod stale;
 
 use std::sync::Arc;
 

@@ -6,21 +6,21 @@ use std::time::Duration;
 use model::{LogIndex, ReplicaId, ShardId};
 use storage::{Shard, ShardOptions};
 
-use crate::blocking::blocking;
+use super::{Served, departed};
+use crate::Result;
+use crate::directory::blocking::blocking;
+use crate::directory::identity::take_replica;
+use crate::group::leadership::Leadership;
+use crate::group::network::GroupNetwork;
 use crate::group::{self, Founding, GroupId, GroupKind};
 use crate::health::GroupHealth;
-use crate::identity::take_replica;
-use crate::leadership::Leadership;
 use crate::log_store::{LogStore, ToldOfFailures};
 use crate::metadata::{Metadata, Placement};
-use crate::network::GroupNetwork;
+use crate::peer::switchboard::GroupHandle;
 use crate::replica::{Replica, ReplicaParts};
-use crate::residents::Served;
 use crate::start::{Shared, is_empty, make_dir};
 use crate::state_machine::{Progress, ShardMachine};
-use crate::switchboard::GroupHandle;
 use crate::upkeep::Upkeep;
-use crate::{Result, departed};
 
 /// First and largest segment of a shard's log.
 const SHARD_SEGMENT_BYTES: (u64, u64) = (4 << 20, 64 << 20);

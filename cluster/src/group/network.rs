@@ -31,9 +31,8 @@ use openraft::raft::{
 use openraft::{Instant, OptionalSend, RaftMetrics};
 use tokio::sync::{oneshot, watch};
 
-use crate::group::{GroupId, LEASE, Member, Membership, Snapshot, Types, Vote, voter_sets};
-use crate::peer::wire;
-use crate::peer::{Lane, Peers};
+use super::{GroupId, LEASE, Member, Membership, Snapshot, Types, Vote, voter_sets};
+use crate::peer::{Lane, Peers, wire};
 
 /// A stream that could not begin is not begun again sooner.
 const STREAM_AGAIN: Duration = Duration::from_millis(100);
@@ -164,7 +163,7 @@ impl RaftNetworkV2<Types> for MemberNetwork {
     type SnapshotData = Bytes;
 
     async fn append_entries(&mut self, mut rpc: AppendEntriesRequest<Types>, option: RPCOption) -> Rpc<AppendEntriesResponse<Types>> {
-        // A follower takes its rows for as new as this (`stale.rs`), and until a leader has committed an entry of its own term it does not
+        // A follower takes its rows for as new as this (`read_point/stale.rs`), and until a leader has committed an entry of its own term it does not
         // know all that is committed. The log tells the rest.
         let knows_all = rpc.leader_commit.is_none_or(|commit| commit.leader_id.term == rpc.vote.leader_id.term);
         if !(knows_all && self.surely_leads()) {

@@ -13,11 +13,10 @@ use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::Error;
-use crate::blocking::blocking;
-use crate::files;
+use crate::directory::blocking::blocking;
 use crate::peer::Peers;
 use crate::replica::Replica;
+use crate::{Error, files};
 
 /// How long to wait before the others are asked again for a file that none of them gave.
 const ASK_AGAIN: Duration = Duration::from_secs(60);

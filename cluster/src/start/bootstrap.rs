@@ -31,7 +31,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use storage::disk::Disk;
 
-use crate::identity::Identity;
+use crate::directory::identity::Identity;
 use crate::metadata::Shown;
 use crate::nodes::NodeInfo;
 use crate::peer::failure::with_way_out;
@@ -537,10 +537,10 @@ mod tests {
     use tokio::sync::watch;
 
     use super::*;
+    use crate::directory::room::Room;
     use crate::peer::client::Runtimes;
+    use crate::peer::switchboard::Switchboard;
     use crate::peer::{PeerDoor, PeerSecurity, serve};
-    use crate::room::Room;
-    use crate::switchboard::Switchboard;
 
     /// Nodes behind a headless service: one name, and an address for each of them, the asker's among them. They answer until
     /// the sender is gone.

@@ -6,7 +6,9 @@
 //! disk nor decodes.
 //!
 //! A failed sync stops the whole process. A log that has no room is found out before a proposal is made
-//! (`room.rs`), because openraft takes any error from here as the end of the group.
+//! (`directory/room.rs`), because openraft takes any error from here as the end of the group.
+
+pub(crate) mod log_record;
 
 use std::collections::VecDeque;
 use std::fmt::Debug;
@@ -27,10 +29,10 @@ use storage::wal::{NewRecord, Wal, WalOptions, WalReader, WalRoom};
 use tokio::sync::watch;
 use tracing::Span;
 
-use crate::blocking::beside;
+use self::log_record::{HardState, decode_entry, encode_payload};
+use crate::directory::blocking::beside;
 use crate::group::{Content, GroupKind, LogId, NOBODY, RaftEntry, Types, Vote, log_id};
 use crate::health::{GroupHealth, Health};
-use crate::log_record::{HardState, decode_entry, encode_payload};
 use crate::{Error, Result, trace};
 
 /// Bytes of entries that one read gives at once: what a follower's request or a replay holds in memory.

@@ -1,5 +1,5 @@
 //! What the leader of the metadata group decides about nodes and places: who is gone, which nodes vote in its own group, and, few
-//! shards at a time, what should move. The choice itself is pure (`placement.rs`); each group's leader carries it out (`members.rs`).
+//! shards at a time, what should move. The choice itself is pure (`mod.rs`); each group's leader carries it out (`members.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Weak;
@@ -9,18 +9,18 @@ use futures::future::join_all;
 use model::{NodeId, ShardId};
 use tokio::time::Instant;
 
+use super::members::{ASK_TIMEOUT, RESTS, STEP_TIMEOUT};
+use super::moving::{Moving, Way};
+use super::turns::{ASKED_AT_ONCE, Turns};
 use crate::forward::Has;
 use crate::group::GroupId;
-use crate::members::{ASK_TIMEOUT, RESTS, STEP_TIMEOUT};
 use crate::metadata::State;
 use crate::metadata::command::Command;
 use crate::moves::MoveKind;
-use crate::moving::{Moving, Way};
 use crate::node::Cluster;
 use crate::nodes::NodeState;
 use crate::options::GONE_AFTER;
 use crate::placement;
-use crate::turns::{ASKED_AT_ONCE, Turns};
 use crate::{Error, Result};
 
 /// How often it looks.

@@ -21,11 +21,11 @@ use storage::entry::{Entry, Outcome};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::forward::LEADER_TIMEOUT;
+use super::LEADER_TIMEOUT;
 use crate::node::Cluster;
 use crate::peer::Lane;
 use crate::peer::refusal::Refusal;
-use crate::together::{Waits, take_together};
+use crate::replica::together::{Waits, take_together};
 use crate::{Error, Result, trace};
 
 /// A node that has not answered for so long may lead no more: the others are asked who does.

@@ -1,7 +1,7 @@
 //! How old a replica's rows may be that does not lead: what `consistency=stale` reads, and how stale it is.
 //!
 //! With each sign of life a leader tells how far it has committed, unless it has not heard from a majority for so long that there
-//! may be another (`network.rs`). Once this replica has applied that far, its rows are at least as new as that sign. Only this
+//! may be another (`group/network.rs`). Once this replica has applied that far, its rows are at least as new as that sign. Only this
 //! node's steady clock is asked: how long ago did it come?
 
 use std::collections::VecDeque;

@@ -21,8 +21,8 @@ use rand::{Rng, SeedableRng};
 use serde::{Deserialize, Serialize};
 use storage::disk::Disk;
 
+use super::state_file::{StateFile, load, load_to_go_on, save, shard_of};
 use crate::nodes::NodeInfo;
-use crate::state_file::{StateFile, load, load_to_go_on, save, shard_of};
 use crate::{Error, Result};
 
 /// This node, as its data directory knows it.

@@ -1,7 +1,7 @@
 //! Notices that the node of a leader has ended or hangs, sooner than the members' own timers would.
 //!
 //! A process that ends closes its connections, and its port refuses new ones until it starts again; it then leads nothing
-//! (`group.rs`). To one that hangs, or is cut off, the connection breaks when it gives no sign of life (`peer/client.rs`). A broken
+//! (`mod.rs`). To one that hangs, or is cut off, the connection breaks when it gives no sign of life (`peer/client.rs`). A broken
 //! connection is a hint and no proof, so it is acted on by a pre-vote only: whoever still hears from the leader says no, and
 //! nothing has changed. The followers ask in turn, the first by number at once and the others later, so that they do not split
 //! the votes.
@@ -16,7 +16,7 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::storage::RaftStateMachine;
 use tokio::time::Instant;
 
-use crate::group::{LEASE, Types};
+use super::{LEASE, Types};
 use crate::log_store::Log;
 use crate::node::Cluster;
 use crate::peer::{Lane, Peers};

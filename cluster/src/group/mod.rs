@@ -3,6 +3,12 @@
 //! A group of one voter runs through the same openraft core, the same log, the same state machine and the same network as
 //! a group of three; it only has nobody to call. Formats on disk and between nodes are our own and do not follow
 //! openraft's (its alphas move), so its `serde` feature is off.
+//!
+//! `network.rs` is a member's way to the others. Whether it still leads is asked in `leadership.rs`, whether its leader has ended in `dead_leaders.rs`.
+
+pub(crate) mod dead_leaders;
+pub(crate) mod leadership;
+pub(crate) mod network;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -22,9 +28,9 @@ use openraft::vote::leader_id_std::{CommittedLeaderId, LeaderId};
 use openraft::{Config, EntryPayload, OptionalSend, Raft, RaftMetrics, RaftTypeConfig, SnapshotPolicy};
 use storage::entry::{Entry, Outcome};
 
+use self::network::{GroupNetwork, Own};
 use crate::log_store::{Log, LogStore};
 use crate::metadata::command::{Command, Decided};
-use crate::network::{GroupNetwork, Own};
 use crate::{Error, Result};
 
 /// The types of this node's groups, for openraft.

@@ -14,12 +14,13 @@ use storage::disk::Disk;
 use storage::manifest::{self, Manifest};
 use storage::wal;
 
-use crate::identity::{Identity, KnownReplicas};
-use crate::log_record::HardState;
+use super::identity::{Identity, KnownReplicas};
+use super::state_file::{check_state_files, listed, shard_of};
+use crate::log_store::log_record::HardState;
 use crate::metadata::{MetadataMachine, State};
 use crate::moves::MoveKind;
-use crate::state_file::{check_state_files, listed, shard_of};
-use crate::{Error, Result, departed};
+use crate::residents::departed;
+use crate::{Error, Result};
 
 /// Where something is wrong with a data directory, and what.
 type Wrong = (PathBuf, String);

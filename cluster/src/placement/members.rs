@@ -17,9 +17,9 @@ use openraft::storage::RaftStateMachine;
 use openraft::{ChangeMembers, Raft, RaftMetrics};
 use tokio::time::Instant;
 
+use super::handed::Handed;
 use crate::forward::Leading;
 use crate::group::{GroupId, Member, Membership, Types};
-use crate::handed::Handed;
 use crate::metadata::command::Command;
 use crate::metadata::{self, State};
 use crate::node::Cluster;

@@ -2,6 +2,17 @@
 //!
 //! A shard's replicas are on different nodes; the first of them should lead. Both are spread evenly: no node has two more
 //! replicas, or two more first places, than another that could take one. As little moves as possible.
+//!
+//! | file | does with these choices |
+//! |---|---|
+//! | `places`, `turns`, `moving` | the metadata's leader decides; whom it asks; whether a shard on its way gets further |
+//! | `members`, `handed` | each shard's leader makes it so; when it tries again to hand the shard over |
+
+mod handed;
+pub(crate) mod members;
+mod moving;
+pub(crate) mod places;
+mod turns;
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -3,6 +3,12 @@
 //! One shard that is damaged does not keep the others from being served: it is told in its status, and its part of the
 //! rows is an error, never missing in silence. A replica whose place is elsewhere is closed only once its group has let
 //! it go; then its folder goes with it, once no query reads it any more.
+//!
+//! `open.rs` opens one, `memtables.rs` gives it its share of memory, `departed.rs` removes what it kept.
+
+pub(crate) mod departed;
+pub(crate) mod memtables;
+mod open;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -20,7 +26,7 @@ use crate::node::Cluster;
 use crate::recover::is_superseded;
 use crate::replica::Replica;
 use crate::upkeep::Upkeep;
-use crate::{Error, Result, departed};
+use crate::{Error, Result};
 
 /// Looked at so often even without news.
 const LOOK_EVERY: Duration = Duration::from_secs(1);

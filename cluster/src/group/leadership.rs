@@ -21,9 +21,9 @@ use openraft::Raft;
 use openraft::async_runtime::WatchReceiver;
 use openraft::storage::RaftStateMachine;
 
-use crate::group::{GroupId, Types, Vote, term_led};
+use super::network::{meant, path};
+use super::{GroupId, Types, Vote, term_led};
 use crate::log_store::Log;
-use crate::network::{meant, path};
 use crate::peer::{Lane, Peers, wire};
 
 /// A majority that has not answered by then is asked in openraft's way.

@@ -7,16 +7,16 @@ use bytes::Bytes;
 use openraft::Raft;
 use parking_lot::RwLock;
 
-use crate::bootstrap::{Hello, HelloAnswer, Introduction};
+use super::Peers;
+use crate::directory::room::Room;
 use crate::group::{GroupId, LogId, RaftEntry, Types};
 use crate::log_store::{Log, bytes_of};
 use crate::metadata::{LOG_SLACK_BYTES, Metadata, MetadataMachine};
 use crate::node::Cluster;
 use crate::nodes::NodeInfo;
-use crate::peer::Peers;
+use crate::read_point::stale::Heard;
 use crate::replica::LOG_SLACK_BYTES as SHARD_SLACK_BYTES;
-use crate::room::Room;
-use crate::stale::Heard;
+use crate::start::bootstrap::{Hello, HelloAnswer, Introduction};
 use crate::state_machine::ShardMachine;
 use crate::{Error, Result};
 
@@ -133,7 +133,7 @@ impl Switchboard {
         self.introduction.hello(hello, nodes, founded)
     }
 
-    /// Takes a node into the cluster; gives the text of a [`Taken`](crate::bootstrap::Taken) in pieces.
+    /// Takes a node into the cluster; gives the text of a [`Taken`](crate::start::bootstrap::Taken) in pieces.
     pub(crate) async fn take_in(&self, node: NodeInfo) -> Result<Vec<Bytes>> {
         let metadata = self.metadata()?;
         metadata.register(node, Some(&self.peers)).await?;

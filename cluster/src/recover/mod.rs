@@ -18,6 +18,8 @@
 //! All this is decided by the metadata group. Where its own majority is gone too, it is made to go on first, by a message of the same
 //! kind (`metadata/recover.rs`).
 
+pub(crate) mod pauses;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::time::Duration;
@@ -32,18 +34,17 @@ use serde::{Deserialize, Serialize};
 use storage::HashRange;
 use storage::entry::Entry;
 
-use crate::blocking::blocking;
+use self::pauses::{PAUSE, unless_paused};
+use crate::directory::blocking::blocking;
 use crate::forward::Leading;
+use crate::group::network::votes_though_emptied;
 use crate::group::{self, GroupId, Member, Membership, NOBODY, Types, Vote, log_id};
 use crate::log_store::Log;
 use crate::metadata::command::Command;
-use crate::network::votes_though_emptied;
 use crate::node::Cluster;
-use crate::pauses::{PAUSE, unless_paused};
 use crate::peer::Lane;
-use crate::placement;
 use crate::replica::Replica;
-use crate::{Error, Result};
+use crate::{Error, Result, placement};
 
 /// How long a node may take to open the replica that begins, and to lead it.
 const PATIENCE: Duration = Duration::from_secs(30);

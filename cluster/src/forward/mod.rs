@@ -5,6 +5,9 @@
 //! up the outcome is unknown, and the answer says so.
 //! Writes that go to another node wait for it together (`outbox.rs`); those that find no leader try in turn (`leaderless.rs`).
 
+mod leaderless;
+mod outbox;
+
 use std::collections::{BTreeSet, HashMap};
 use std::future::Future;
 use std::sync::Arc;
@@ -22,14 +25,14 @@ use storage::entry::{Entry, encode_write};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::blocking::blocking;
+use self::leaderless::{Leaderless, TRY_AGAIN};
+use self::outbox::Outbox;
+use crate::directory::blocking::blocking;
 use crate::group::{self, GroupId};
-use crate::leaderless::{Leaderless, TRY_AGAIN};
 use crate::node::{Applied, Cluster};
-use crate::outbox::Outbox;
 use crate::peer::Lane;
-use crate::pieces::{PART_OVERHEAD_BYTES, bytes_of};
 use crate::replica::Replica;
+use crate::replica::pieces::{PART_OVERHEAD_BYTES, bytes_of};
 use crate::{Error, Result};
 
 /// How long a request may look for a leader that takes it: a few elections.
