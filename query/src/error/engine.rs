@@ -7,7 +7,7 @@ use datafusion::common::DataFusionError;
 use model::ErrorKind;
 
 use super::told::Told;
-use super::{Error, Place, wording};
+use super::{Error, Place, names, wording};
 
 /// Functions of the language that are not built yet; DataFusion knows none of them.
 const LATER: [&str; 7] = ["time_bucket_gapfill", "locf", "interpolate", "first", "last", "rate", "delta"];
@@ -112,7 +112,13 @@ impl From<DataFusionError> for Error {
             ),
             // DataFusion shows the parser's words as programs write them, with quotes within quotes.
             DataFusionError::SQL(source, _) => Error::Sql { message: first_line(&source.to_string()), place },
-            DataFusionError::Execution(message) => Error::Sql { message: first_line(message), place },
+            DataFusionError::SchemaError(source, _) if let Some(plain) = names::no_column(source) => {
+                Error::Sql { message: first_line(&plain), place }
+            }
+            DataFusionError::Plan(message) if let Some(plain) = names::no_function(message) => {
+                Error::Sql { message: first_line(&plain), place }
+            }
+            DataFusionError::Plan(message) | DataFusionError::Execution(message) => Error::Sql { message: first_line(message), place },
             DataFusionError::ExecutionJoin(source) => Error::Engine { message: source.to_string() },
             root => Error::Sql { message: first_line(&root.strip_backtrace()), place },
         }

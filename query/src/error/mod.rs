@@ -1,14 +1,16 @@
 //! What goes wrong between a question and its answer, and where in the text.
 
 mod engine;
+mod habits;
+mod names;
 pub(crate) mod told;
 mod wording;
 
 use std::time::Duration;
 
 use datafusion::common::DataFusionError;
-use datafusion::sql::sqlparser::tokenizer::Location;
-use model::{ErrorKind, NodeId, ShardId};
+use datafusion::sql::sqlparser::tokenizer::{Location, TokenWithSpan};
+use model::{Catalog, ErrorKind, NodeId, ShardId};
 use thiserror::Error;
 
 /// A place in the SQL text, counted from 1.
@@ -276,6 +278,13 @@ impl Error {
             }
             other => other,
         }
+    }
+
+    /// This error with the way out that the statement's `tokens` show, or the `catalog` as its asker sees it.
+    pub(crate) fn with_way_out(self, tokens: &[TokenWithSpan], catalog: &Catalog) -> Error {
+        let Error::Sql { message, place } = self else { return self };
+        let with_hint = || habits::hint(&message, tokens).map(|hint| format!("{message} ({hint})"));
+        Error::Sql { message: names::no_table(&message, catalog).or_else(with_hint).unwrap_or(message), place }
     }
 
     /// Carries this error through DataFusion; [`From`] finds it again.

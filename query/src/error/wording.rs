@@ -30,7 +30,7 @@ const OF_WINDOWS: [&str; 8] = ["row_number", "rank", "dense_rank", "percent_rank
 pub(super) fn plain(message: &str) -> Option<String> {
     let line = without_kinds(message.lines().next()?);
     let misplaced = MISPLACED.iter().find(|(begins, _)| line.starts_with(begins)).map(|(_, instead)| (*instead).to_owned());
-    misplaced.or_else(|| wrong_arguments(line)).or_else(|| not_grouped(line)).or_else(|| without_over(line))
+    misplaced.or_else(|| wrong_arguments(line)).or_else(|| not_grouped(line)).or_else(|| without_over(line)).or_else(|| no_time(line))
 }
 
 fn without_kinds(mut message: &str) -> &str {
@@ -84,4 +84,16 @@ fn not_grouped(line: &str) -> Option<String> {
 fn without_over(line: &str) -> Option<String> {
     let (name, _) = line.strip_prefix("Invalid function '")?.split_once('\'')?;
     OF_WINDOWS.contains(&name).then(|| format!("{name} needs a window, such as {name}(…) OVER (PARTITION BY device_id ORDER BY time)"))
+}
+
+/// A time beside a number or a text that is meant as a span, or as a time.
+fn no_time(line: &str) -> Option<String> {
+    let is_beside = |start: &str, others: &[&str]| line.starts_with(start) && others.iter().any(|other| line.contains(other));
+    if is_beside("Cannot coerce arithmetic expression Timestamp(", &["+ Int64", "- Int64", "+ Utf8", "- Utf8"]) {
+        return Some("what is added to a time or taken from it is an interval, as in now() - INTERVAL '1 hour'".to_owned());
+    }
+    is_beside("Cannot infer common argument type for comparison operation Timestamp(", &["Int64", "Float64"]).then(|| {
+        "a time is not compared with a number: write '2026-01-31T12:00:00Z', or name its unit as in to_timestamp_millis(1769860800000)"
+            .to_owned()
+    })
 }

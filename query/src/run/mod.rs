@@ -150,15 +150,20 @@ impl Question {
     /// The steps of every statement: bounds, command or plan, execution. A command `acts`: it is not begun anew, because part
     /// of it may be done.
     async fn begin(&self, scope: &Arc<Scope>, acts: &AtomicBool) -> Result<Rows> {
-        let refused = |_: &Error| {
-            self.engine.metrics.refused.inc();
-        };
-        let tokens = limits::tokens(&self.sql, self.engine.options.max_sql_bytes).inspect_err(refused)?;
+        let tokens = limits::tokens(&self.sql, self.engine.options.max_sql_bytes).inspect_err(|_| self.count_refused())?;
+        self.command_or_question(scope, &tokens, acts).await.map_err(|e| e.with_way_out(&tokens, &scope.catalog))
+    }
+
+    fn count_refused(&self) {
+        self.engine.metrics.refused.inc();
+    }
+
+    async fn command_or_question(&self, scope: &Arc<Scope>, tokens: &[TokenWithSpan], acts: &AtomicBool) -> Result<Rows> {
         let access = &self.options.access;
-        match command::parse(&tokens, &self.database).inspect_err(refused)? {
+        match command::parse(tokens, &self.database).inspect_err(|_| self.count_refused())? {
             None => {
                 access.check(Permission::Read, Some(&self.database))?;
-                self.execute(scope, &self.sql, &tokens).await
+                self.execute(scope, &self.sql, tokens).await
             }
             Some(Command::Show { sql, of }) => {
                 access.check(Permission::Read, Some(&self.database))?;
