@@ -13,7 +13,6 @@ use ingest::{Ingest, IngestOptions};
 use model::Timestamp;
 use program::{RunningNode, alluvium, run};
 use query::{Engine, QueryOptions, Sources};
-use storage::disk::RealDisk;
 use tempfile::TempDir;
 
 const ROOT: &str = "root-0123456789abcdef0123456789abcdef";
@@ -472,21 +471,7 @@ fn nothing_that_peers_ask_is_answered_on_the_port_for_clients() {
 async fn every_route_of_the_router_has_a_rule() {
     let dir = TempDir::new().expect("a temporary directory");
     let clock: Clock = Arc::new(|| Timestamp(1));
-    let cluster = Cluster::start(ClusterOptions {
-        node: "test".into(),
-        data_dir: dir.path().join("data"),
-        disk: Arc::new(RealDisk),
-        shards: 1,
-        clock: clock.clone(),
-        seed: 7,
-        flush_bytes: 64 << 20,
-        memtable_bytes: u64::MAX,
-        last_rows_bytes: 1 << 20,
-        max_waiting_bytes: 64 << 20,
-        peers: None,
-    })
-    .await
-    .expect("the node starts");
+    let cluster = Cluster::start(ClusterOptions::alone("test", dir.path().join("data"), clock.clone(), 7)).await.expect("the node starts");
     let options = IngestOptions {
         auto_create_databases: true,
         max_body_bytes: 1 << 20,

@@ -47,17 +47,10 @@ fn main() {
 async fn run(dir: &Path, rows: usize, direct: bool, duration: Duration) {
     let disk: Arc<dyn Disk> = Arc::new(RealDisk);
     let node = Cluster::start(ClusterOptions {
-        node: "bench".to_owned(),
-        data_dir: dir.join("node"),
         disk: disk.clone(),
-        shards: 1,
-        clock: Arc::new(|| NOW),
-        seed: 1,
         flush_bytes: FLUSH_BYTES,
-        memtable_bytes: u64::MAX,
         last_rows_bytes: LAST_ROWS_BYTES,
-        max_waiting_bytes: 64 << 20,
-        peers: None,
+        ..ClusterOptions::alone("bench", dir.join("node"), Arc::new(|| NOW), 1)
     })
     .await
     .expect("the node starts");

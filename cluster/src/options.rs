@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use storage::disk::Disk;
+use storage::disk::{Disk, RealDisk};
 
 use crate::node::Clock;
 use crate::nodes::Roles;
@@ -35,6 +35,25 @@ pub struct ClusterOptions {
     pub max_waiting_bytes: usize,
     /// How it finds and speaks to others; `None`: it is alone.
     pub peers: Option<PeerOptions>,
+}
+
+impl ClusterOptions {
+    /// A node that is alone with one shard on the real disk, and whose memtables are bounded by `flush_bytes` only.
+    pub fn alone(node: &str, data_dir: PathBuf, clock: Clock, seed: u64) -> ClusterOptions {
+        ClusterOptions {
+            node: node.to_owned(),
+            data_dir,
+            disk: Arc::new(RealDisk),
+            shards: 1,
+            clock,
+            seed,
+            flush_bytes: 64 << 20,
+            memtable_bytes: u64::MAX,
+            last_rows_bytes: 1 << 20,
+            max_waiting_bytes: 64 << 20,
+            peers: None,
+        }
+    }
 }
 
 /// How a node finds and speaks to others.

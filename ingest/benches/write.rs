@@ -14,7 +14,6 @@ use ingest::request::WriteRequest;
 use ingest::{Ingest, IngestOptions};
 use model::Timestamp;
 use simulator::{Fleet, FleetOptions, KindName};
-use storage::disk::RealDisk;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -42,17 +41,9 @@ fn main() {
 async fn run(dir: &std::path::Path, lines: usize, connections: usize, duration: Duration) {
     let clock: cluster::Clock = Arc::new(|| Timestamp(NOW));
     let cluster = Cluster::start(ClusterOptions {
-        node: "bench".to_owned(),
-        data_dir: dir.join("node"),
-        disk: Arc::new(RealDisk),
         shards: 2,
-        clock: clock.clone(),
-        seed: 1,
-        flush_bytes: 64 << 20,
-        memtable_bytes: u64::MAX,
         last_rows_bytes: 64 << 20,
-        max_waiting_bytes: 64 << 20,
-        peers: None,
+        ..ClusterOptions::alone("bench", dir.join("node"), clock.clone(), 1)
     })
     .await
     .expect("the node starts");

@@ -26,7 +26,6 @@ use ingest::admission::Admission;
 use ingest::{Ingest, IngestOptions};
 use model::Timestamp;
 use rustls::pki_types::ServerName;
-use storage::disk::RealDisk;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
@@ -66,21 +65,8 @@ impl Server {
     async fn on(listener: TcpListener, tls: Option<Arc<Tls>>, limits: Limits) -> Server {
         let dir = TempDir::new().expect("a temporary directory");
         let clock: Clock = Arc::new(|| Timestamp(1_700_000_000_000_000_000));
-        let cluster = Cluster::start(ClusterOptions {
-            node: "test".into(),
-            data_dir: dir.path().to_owned(),
-            disk: Arc::new(RealDisk),
-            shards: 1,
-            clock: clock.clone(),
-            seed: 7,
-            flush_bytes: 64 << 20,
-            memtable_bytes: u64::MAX,
-            last_rows_bytes: 1 << 20,
-            max_waiting_bytes: 64 << 20,
-            peers: None,
-        })
-        .await
-        .expect("the node starts");
+        let cluster =
+            Cluster::start(ClusterOptions::alone("test", dir.path().to_owned(), clock.clone(), 7)).await.expect("the node starts");
         let ingest = Ingest::new(
             cluster.clone(),
             IngestOptions {

@@ -30,17 +30,10 @@ type Rows = BTreeMap<(String, i64), f64>;
 
 fn options(disk: &FaultyDisk) -> ClusterOptions {
     ClusterOptions {
-        node: "n1".to_owned(),
-        data_dir: PathBuf::from("/data"),
         disk: Arc::new(disk.clone()),
-        shards: 1,
-        clock: Arc::new(|| NOW),
-        seed: 7,
         flush_bytes: 16 << 20,
-        memtable_bytes: u64::MAX,
-        last_rows_bytes: 1 << 20,
         max_waiting_bytes: 16 << 20,
-        peers: None,
+        ..ClusterOptions::alone("n1", PathBuf::from("/data"), Arc::new(|| NOW), 7)
     }
 }
 

@@ -16,7 +16,6 @@ use ingest::{Ingest, IngestOptions};
 use model::Timestamp;
 use prometheus_client::registry::Registry;
 use serde_json::Value;
-use storage::disk::RealDisk;
 use storage::scan::arrow_schema;
 use storage::{ScanColumn, ScanRequest};
 use tempfile::TempDir;
@@ -92,19 +91,7 @@ impl Node {
             let time = time.clone();
             Arc::new(move || Timestamp(time.load(Relaxed)))
         };
-        let mut cluster = ClusterOptions {
-            node: "test".to_owned(),
-            data_dir: dir.path().to_owned(),
-            disk: Arc::new(RealDisk),
-            shards: 2,
-            clock: clock.clone(),
-            seed: 7,
-            flush_bytes: 64 << 20,
-            memtable_bytes: u64::MAX,
-            last_rows_bytes: 1 << 20,
-            max_waiting_bytes: 64 << 20,
-            peers: None,
-        };
+        let mut cluster = ClusterOptions { shards: 2, ..ClusterOptions::alone("test", dir.path().to_owned(), clock.clone(), 7) };
         among(&mut cluster);
         let cluster = Cluster::start(cluster).await.expect("the node starts");
         let mut options = IngestOptions {

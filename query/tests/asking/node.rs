@@ -19,7 +19,6 @@ use model::{ColumnType, DatabaseSchema, FieldValue, ShardId, TableId, Timestamp,
 use parking_lot::Mutex;
 use query::{Engine, Format, QueryOptions, RunOptions, Sources};
 use storage::WritePart;
-use storage::disk::RealDisk;
 use storage::entry::RetryWindow;
 use tempfile::TempDir;
 
@@ -67,17 +66,10 @@ impl Node {
             Arc::new(move || Timestamp(now.load(Ordering::Relaxed)))
         };
         let cluster = Cluster::start(ClusterOptions {
-            node: made.name.clone(),
-            data_dir: dir.path().join("data"),
-            disk: Arc::new(RealDisk),
             shards: made.shards,
-            clock: clock.clone(),
-            seed: made.seed,
             flush_bytes: FLUSH_BYTES,
-            memtable_bytes: u64::MAX,
-            last_rows_bytes: 1 << 20,
-            max_waiting_bytes: 64 << 20,
             peers: made.peers,
+            ..ClusterOptions::alone(&made.name, dir.path().join("data"), clock.clone(), made.seed)
         })
         .await
         .unwrap();
