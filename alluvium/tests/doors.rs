@@ -151,6 +151,8 @@ fn a_token_of_one_database_sees_nothing_of_the_others() {
     let answer = sql(across, &reader);
     assert_eq!(answer.status, 400, "{}", answer.text);
     assert_eq!(sql("SELECT v FROM m", &reader).status, 200);
+    let is_told_where = |token| sql("SELECT v FROM n", token).text.contains("database 'other' has one");
+    assert!(is_told_where(ROOT) && !is_told_where(&reader));
     for question in [
         "SELECT * FROM latest(other.n)",
         "SELECT database FROM system.databases",

@@ -26,6 +26,7 @@ use crate::catalog::{CATALOG, Catalogs};
 use crate::corrections::aggregates::kept_texts::as_plain_texts;
 use crate::corrections::conditions::may_fail::in_turn;
 use crate::corrections::false_keys::FalseKeys;
+use crate::corrections::table_functions::TableFunctions;
 use crate::corrections::times::dates::DatesWithHours;
 use crate::corrections::times::span_products::SpanProducts;
 use crate::engine::{Inner, QueryOptions, Shortcuts};
@@ -148,7 +149,7 @@ impl Sessions {
             .with_config(config)
             .with_runtime_env(self.env.clone())
             .with_expr_planners(vec![Arc::new(DatesWithHours), Arc::new(SpanProducts), Arc::new(BoundOperators)])
-            .with_relation_planners(vec![Arc::new(FalseKeys)])
+            .with_relation_planners(vec![Arc::new(FalseKeys), Arc::new(TableFunctions)])
             .with_default_features()
             .with_query_planner(Arc::new(Planner))
             .with_analyzer_rules(planning::analyzer_rules(corrections::analyzer_rules()))
@@ -156,9 +157,7 @@ impl Sessions {
             .with_physical_optimizer_rules(planning::physical_rules(rules(shortcuts)))
             .build();
         functions::register(&mut state);
-        for name in ["latest", "LATEST", "Latest"] {
-            state.register_udtf(name, Arc::new(Latest));
-        }
+        state.register_udtf("latest", Arc::new(Latest));
         state
     }
 }

@@ -128,6 +128,12 @@ impl Visitor for Clauses<'_> {
         {
             return refuse(format!("{kind} is not there: {instead}"), expression.span());
         }
+        if let Expr::AtTimeZone { time_zone: zone, .. } = expression
+            && !matches!(**zone, Expr::Value(_))
+        {
+            let why = "AT TIME ZONE takes one zone for all rows: for several write CASE WHEN … THEN to_local_time(time AT TIME ZONE 'Asia/Tokyo') … END";
+            return refuse(why.to_owned(), zone.span());
+        }
         // It would be a list of this one text.
         if let Expr::Cast { expr: text, data_type: DataType::Array(_), .. } = expression
             && matches!(written(text), Some(Value::SingleQuotedString(text)) if text.trim_start().starts_with('{'))

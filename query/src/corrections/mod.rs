@@ -5,6 +5,7 @@
 //! | file | what is corrected |
 //! |---|---|
 //! | `ignored`, `short_texts` | clauses that it would read over; the length of a text that something is cast to |
+//! | `table_functions` | the arguments of functions in FROM, which no rule sees |
 //! | `forget` | what it knows of rows and does not hold above an outer join, a union or ROLLUP |
 //! | `false_keys` | columns that it would take for a key of rows that `unnest` or a join has repeated |
 //! | `plans` | its own rules, kept from plans that they get wrong |
@@ -15,6 +16,7 @@ pub(crate) mod false_keys;
 pub(crate) mod forget;
 pub(crate) mod ignored;
 pub(crate) mod short_texts;
+pub(crate) mod table_functions;
 
 pub(crate) mod aggregates;
 pub(crate) mod conditions;
@@ -57,6 +59,8 @@ pub(crate) fn register(session: &mut SessionState) {
 /// DataFusion's rules that agree on types, and ours before and after them.
 pub(crate) fn analyzer_rules() -> Vec<Arc<dyn AnalyzerRule + Send + Sync>> {
     let mut rules: Vec<Arc<dyn AnalyzerRule + Send + Sync>> = vec![
+        Arc::new(times::mixed_zones::MixedZones),
+        Arc::new(times::local_times::LocalTimes),
         Arc::new(times::zones::Zones),
         Arc::new(numbers::decimals::DecimalsAsFloats),
         Arc::new(orders::ordered_once::OrderedOnce),

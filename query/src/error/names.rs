@@ -50,6 +50,9 @@ pub(super) fn no_column(error: &SchemaError) -> Option<String> {
         SchemaError::AmbiguousReference { field } if field.relation.is_none() => {
             Some(format!("column '{0}' is ambiguous: name its table, as in t.{0}", field.name))
         }
+        SchemaError::DuplicateQualifiedField { qualifier, name } => {
+            Some(format!("two columns are called {qualifier}.{name}: give their tables, or the columns, names of their own with AS"))
+        }
         _ => None,
     }
 }

@@ -61,10 +61,8 @@ impl ScalarUDFImpl for TimeBucket {
             }
             other => return plan_err!("time_bucket takes a time second, not {other}"),
         };
-        let origin = match &time {
-            DataType::Timestamp(_, zone) => DataType::Timestamp(TimeUnit::Nanosecond, zone.clone()),
-            _ => unreachable!("made above"),
-        };
+        // An instant, whatever zone the time is shown in.
+        let origin = DataType::Timestamp(TimeUnit::Nanosecond, None);
         Ok([interval, time, origin].into_iter().take(given.len()).collect())
     }
 

@@ -178,6 +178,11 @@ async fn a_time_keeps_its_hours_and_its_instant() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_local_time_is_that_of_its_own_zone() {
+    answers("zones.slt", &FIRST_AND_LAST).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_aggregate_has_an_order_where_that_matters() {
     answers("aggregates.slt", &FIRST_AND_LAST).await;
 }

@@ -6,7 +6,7 @@
 
 use std::ops::ControlFlow;
 
-use datafusion::arrow::datatypes::{DECIMAL128_MAX_PRECISION, DataType};
+use datafusion::arrow::datatypes::{DECIMAL128_MAX_PRECISION, DataType, TimeUnit};
 use datafusion::common::{DataFusionError, SchemaError};
 use datafusion::sql::sqlparser::ast::{self, CastKind, Expr, Statement, Value, VisitMut, VisitorMut};
 
@@ -38,15 +38,25 @@ impl VisitorMut for Casts {
     type Break = ();
 
     fn post_visit_expr(&mut self, expression: &mut Expr) -> ControlFlow<()> {
-        if let Expr::Cast { kind: CastKind::Cast | CastKind::DoubleColon, expr, data_type, format: None, .. } = expression
-            && let Some(kind) = arrow_type(data_type)
-        {
-            let text = Expr::value(Value::SingleQuotedString(kind.to_string()));
-            *expression = call("arrow_cast", [(**expr).clone(), text]);
+        let (value, kind) = match &*expression {
+            Expr::Cast { kind: CastKind::Cast | CastKind::DoubleColon, expr, data_type, format: None, .. } => {
+                (&**expr, arrow_type(data_type))
+            }
+            // It is a cast too, and stays one: only so is it told from local times.
+            zoned @ Expr::AtTimeZone { time_zone, .. } => (zoned, time_in(time_zone)),
+            _ => return ControlFlow::Continue(()),
+        };
+        if let Some(kind) = kind {
+            *expression = call("arrow_cast", [value.clone(), Expr::value(Value::SingleQuotedString(kind.to_string()))]);
             self.found = true;
         }
         ControlFlow::Continue(())
     }
+}
+
+fn time_in(zone: &Expr) -> Option<DataType> {
+    let Expr::Value(zone) = zone else { return None };
+    Some(DataType::Timestamp(TimeUnit::Nanosecond, Some(zone.clone().into_string()?.into())))
 }
 
 /// What DataFusion takes a type for, of those that are usual. No time: a number cast to one is seconds, and to `arrow_cast` nanoseconds.

@@ -7,7 +7,7 @@ use datafusion::arrow::compute::kernels::cast_utils::parse_interval_month_day_na
 use datafusion::arrow::datatypes::{DataType, IntervalMonthDayNano, TimeUnit};
 use datafusion::common::{DFSchema, Result, ScalarValue};
 use datafusion::logical_expr::planner::{ExprPlanner, PlannerResult, RawBinaryExpr};
-use datafusion::logical_expr::{BinaryExpr, Expr, ExprSchemable, Operator, cast};
+use datafusion::logical_expr::{Expr, ExprSchemable, cast};
 use datafusion::sql::sqlparser::ast::BinaryOperator;
 use model::Timestamp;
 
@@ -48,14 +48,4 @@ fn written(interval: &Expr) -> Option<IntervalMonthDayNano> {
         }
         _ => None,
     }
-}
-
-/// Whether a time is a date and what was added to it.
-pub(super) fn is_of_a_date(time: &Expr, given: &DFSchema) -> bool {
-    let Expr::BinaryExpr(BinaryExpr { left, op: Operator::Plus | Operator::Minus, right }) = time else { return false };
-    let was_a_date = |side: &Expr| match side {
-        Expr::Cast(cast) => matches!(cast.expr.get_type(given), Ok(DataType::Date32 | DataType::Date64)),
-        sum => is_of_a_date(sum, given),
-    };
-    was_a_date(left) || (matches!(right.as_ref(), Expr::Cast(_)) && was_a_date(right))
 }

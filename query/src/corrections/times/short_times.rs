@@ -1,16 +1,17 @@
 //! `time >= '2024-03-01 03:00'`: a time of day without seconds, as people write it.
 //!
-//! DataFusion wants the seconds when it casts a text to a time. This comes before it does, and writes them.
+//! DataFusion wants the seconds when it casts a text to a time. This comes before it does, and writes them. An interval that is as short as
+//! `'300'::INTERVAL` is refused: it would be months, and is seconds to PostgreSQL.
 
 use datafusion::arrow::datatypes::DataType;
-use datafusion::common::Result;
 use datafusion::common::config::ConfigOptions;
 use datafusion::common::tree_node::Transformed;
+use datafusion::common::{Result, plan_err};
 use datafusion::logical_expr::expr::Cast;
 use datafusion::logical_expr::{Expr, LogicalPlan, lit};
 use datafusion::optimizer::AnalyzerRule;
 
-use crate::expressions::all_changed;
+use crate::expressions::all_changed_by_type;
 
 /// The rule; for plans whose types are agreed on.
 #[derive(Debug)]
@@ -22,16 +23,22 @@ impl AnalyzerRule for ShortTimes {
     }
 
     fn analyze(&self, plan: LogicalPlan, _config: &ConfigOptions) -> Result<LogicalPlan> {
-        all_changed(plan, |mut part| {
-            if let Expr::Cast(Cast { expr, field }) = &mut part
-                && matches!(field.data_type(), DataType::Timestamp(..))
-                && let Some(whole) = expr.as_literal().and_then(|text| with_seconds(text.try_as_str()??))
-            {
-                **expr = lit(whole);
-                return Transformed::yes(part);
-            }
-            Transformed::no(part)
-        })
+        all_changed_by_type(plan, |part, _| in_full(part))
+    }
+}
+
+/// Completes a text that is cast to a time, and refuses one without a unit that is cast to an interval.
+pub(crate) fn in_full(mut part: Expr) -> Result<Transformed<Expr>> {
+    let Expr::Cast(Cast { expr, field }) = &mut part else { return Ok(Transformed::no(part)) };
+    match (field.data_type(), expr.as_literal().and_then(|text| text.try_as_str()?)) {
+        (DataType::Timestamp(..), Some(text)) if let Some(whole) = with_seconds(text) => {
+            **expr = lit(whole);
+            Ok(Transformed::yes(part))
+        }
+        (DataType::Interval(_), Some(text)) if text.trim().parse::<f64>().is_ok_and(|number| number != 0.0) => {
+            plan_err!("the interval '{text}' has no unit: write it as '{text} seconds'")
+        }
+        _ => Ok(Transformed::no(part)),
     }
 }
 
