@@ -133,7 +133,8 @@ async fn send_all(args: &WriteArgs, tally: &mut Tally) -> anyhow::Result<()> {
             let file = File::open(input).with_context(|| format!("could not open {}", input.display()))?;
             (input.display().to_string(), Box::new(file))
         };
-        let mut batches = Batches::new(reader, args.batch as usize, tally.gathered.clone());
+        // Counted as the file has them, compressed or not; hardly more is read than was sent.
+        let mut batches = Batches::new(Box::new(bar.wrap_read(reader)), args.batch as usize, tally.gathered.clone());
         loop {
             // Reading may block for ever on a terminal or a pipe: not on the thread that listens for Ctrl-C.
             let next;
@@ -165,7 +166,6 @@ struct Sender<'a> {
 
 impl Sender<'_> {
     async fn send(&mut self, name: &str, batch: Batch, tally: &mut Tally) -> anyhow::Result<()> {
-        let text_bytes = batch.text.len() as u64;
         let body = if self.args.gzip { compressed(&batch.text) } else { batch.text.clone() };
         let key = format!("{:032x}-{}", self.run, self.batches);
         self.batches += 1;
@@ -179,7 +179,6 @@ impl Sender<'_> {
             }
         }
         tally.under_way = 0;
-        self.bar.inc(text_bytes);
         Ok(())
     }
 
@@ -310,6 +309,7 @@ fn progress_bar(inputs: &[PathBuf]) -> ProgressBar {
     };
     bar.with_style(ProgressStyle::with_template(template).expect("the template is constant"))
 }
+
 /// So many lines, in words.
 fn lines(number: u64) -> String {
     format!("{} line{}", thousands(number), if number == 1 { "" } else { "s" })
