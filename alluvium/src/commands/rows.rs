@@ -123,7 +123,12 @@ pub(super) fn print(out: &mut impl Write, format: Format, columns: &Columns, row
                 writeln!(out, "{row}")?;
             }
         }
-        Format::Csv => arrow::csv::Writer::new(&mut *out).write(&columns.batch(rows)?)?,
+        Format::Csv => {
+            // Arrow's writer would make a mere text of a reader that has gone away.
+            let mut bytes = Vec::new();
+            arrow::csv::Writer::new(&mut bytes).write(&columns.batch(rows)?)?;
+            out.write_all(&bytes)?;
+        }
         Format::Parquet => {
             let (batch, mut bytes) = (columns.batch(rows)?, Vec::new());
             let mut writer = ArrowWriter::try_new(&mut bytes, batch.schema(), None)?;
