@@ -32,6 +32,8 @@ pub struct Sheet {
     spare: Vec<usize>,
     /// What shows the columns that are left out.
     shown_by: &'static str,
+    /// Whether it is what `EXPLAIN` answers: plans of many lines, which no cell could show. These keep their newlines.
+    has_plans: bool,
 }
 
 impl Sheet {
@@ -39,8 +41,9 @@ impl Sheet {
     pub fn new(schema: &SchemaRef, keep: usize) -> Sheet {
         let names = schema.fields().iter().map(|f| printable(f.name())).collect();
         let right = schema.fields().iter().map(|f| f.data_type().is_numeric() || matches!(f.data_type(), DataType::Boolean)).collect();
+        let has_plans = schema.fields().iter().map(|f| f.name()).eq(["plan_type", "plan"]);
         let shown_by = "--format csv prints all, \\x in the shell too";
-        Sheet { names, right, rows: Vec::new(), total: 0, keep, spare: Vec::new(), shown_by }
+        Sheet { names, right, rows: Vec::new(), total: 0, keep, spare: Vec::new(), shown_by, has_plans }
     }
 
     /// A sheet of plain words, for the commands' own tables.
@@ -49,7 +52,7 @@ impl Sheet {
             (0..names.len()).map(|i| !rows.is_empty() && rows.iter().all(|r| r[i].parse::<f64>().is_ok() || r[i] == NULL)).collect();
         let total = rows.len() as u64;
         let names = names.iter().map(|n| (*n).to_owned()).collect();
-        Sheet { names, right, rows, total, keep: usize::MAX, spare: Vec::new(), shown_by: "--format json prints all" }
+        Sheet { names, right, rows, total, keep: usize::MAX, spare: Vec::new(), shown_by: "--format json prints all", has_plans: false }
     }
 
     /// Names the columns that are left out before any other where there is no room for all, the first one first.
@@ -70,8 +73,10 @@ impl Sheet {
             .with_timestamp_format(Some("%Y-%m-%dT%H:%M:%S%.fZ"))
             .with_timestamp_tz_format(Some("%Y-%m-%dT%H:%M:%S%.f%:z"));
         let formatters = batch.columns().iter().map(|c| ArrayFormatter::try_new(c.as_ref(), &options)).collect::<Result<Vec<_>, _>>()?;
+        let cell =
+            |text: String| if self.has_plans { text.lines().map(printable).collect::<Vec<_>>().join("\n") } else { printable(&text) };
         for row in 0..room {
-            self.rows.push(formatters.iter().map(|f| printable(&f.value(row).to_string())).collect());
+            self.rows.push(formatters.iter().map(|f| cell(f.value(row).to_string())).collect());
         }
         Ok(())
     }
@@ -94,6 +99,9 @@ impl Sheet {
 
     /// Draws the table at most `width` wide (`None`: as wide as it gets), and tells what is not in it.
     pub fn draw(&self, out: &mut impl Write, width: Option<usize>) -> io::Result<()> {
+        if self.has_plans {
+            return self.draw_plans(out);
+        }
         let left_out = self.draw_table(out, width)?;
         if let Some(width) = width.filter(|_| !left_out.is_empty()) {
             let (count, columns) = (left_out.len(), if left_out.len() == 1 { "column" } else { "columns" });
@@ -126,12 +134,23 @@ impl Sheet {
 
     /// Draws each row as a block of `name value` lines.
     pub fn draw_expanded(&self, out: &mut impl Write) -> io::Result<()> {
+        if self.has_plans {
+            return self.draw_plans(out);
+        }
         let widest = self.names.iter().map(|n| measure_text_width(n)).max().unwrap_or(0);
         for (number, row) in self.rows.iter().enumerate() {
             writeln!(out, "─── row {} ───", number + 1)?;
             for (name, cell) in self.names.iter().zip(row) {
                 writeln!(out, "{}{name}  {cell}", " ".repeat(widest - measure_text_width(name)))?;
             }
+        }
+        self.rest(out)
+    }
+
+    /// Nothing is cut: shards and nodes stand at the end of the longest lines.
+    fn draw_plans(&self, out: &mut impl Write) -> io::Result<()> {
+        for row in &self.rows {
+            writeln!(out, "─── {} ───\n{}", row[0], row[1])?;
         }
         self.rest(out)
     }

@@ -56,6 +56,25 @@ class Terminal:
                 self.changed.wait(0.01)
 
 
+@pytest.fixture
+def shell(server, tmp_path):
+    terminal = Terminal("sql", "--url", server.url, env={"XDG_STATE_HOME": str(tmp_path)})
+    try:
+        terminal.wait("alluvium> ")
+        yield terminal
+    finally:
+        terminal.process.kill()
+        os.close(terminal.fd)
+
+
+def test_a_plan_is_shown_whole_and_line_by_line(server, shell):
+    server.request("/write", "phone,device_id=p v=1 1", db="default")
+    shell.type("EXPLAIN SELECT avg(v) FROM phone;\r")
+    plan = server.sql("EXPLAIN SELECT avg(v) FROM phone")[-1]["plan"].strip()
+    assert "\n" in plan and "shards" in plan
+    shell.wait(plan.replace("\n", "\r\n"))
+
+
 def test_lines_typed_while_a_query_runs_are_run_after_it(server, tmp_path):
     terminal = Terminal("sql", "--url", server.url, env={"XDG_STATE_HOME": str(tmp_path)})
     try:
@@ -75,30 +94,18 @@ def test_lines_typed_while_a_query_runs_are_run_after_it(server, tmp_path):
         os.close(terminal.fd)
 
 
-def test_the_shell_knows_the_words_that_newcomers_type(server, tmp_path):
-    terminal = Terminal("sql", "--url", server.url, env={"XDG_STATE_HOME": str(tmp_path)})
-    try:
-        terminal.wait("alluvium> ")
-        terminal.type("help\r")
-        terminal.wait("\\watch SECONDS")
-        terminal.type("\\quit\r")
-        assert terminal.process.wait(PATIENCE_S) == 0
-    finally:
-        terminal.process.kill()
-        os.close(terminal.fd)
+def test_the_shell_knows_the_words_that_newcomers_type(shell):
+    shell.type("help\r")
+    shell.wait("\\watch SECONDS")
+    shell.type("\\quit\r")
+    assert shell.process.wait(PATIENCE_S) == 0
 
 
-def test_sigterm_leaves_the_terminal_as_it_was(server, tmp_path):
-    terminal = Terminal("sql", "--url", server.url, env={"XDG_STATE_HOME": str(tmp_path)})
-    try:
-        terminal.wait("alluvium> ")
-        terminal.process.terminate()
-        assert terminal.process.wait(PATIENCE_S) == 130
-        terminal.wait("\x1b[?2004l")
-        terminal.wait_for_mode(lambda mode: mode & termios.ECHO and mode & termios.ICANON)
-    finally:
-        terminal.process.kill()
-        os.close(terminal.fd)
+def test_sigterm_leaves_the_terminal_as_it_was(shell):
+    shell.process.terminate()
+    assert shell.process.wait(PATIENCE_S) == 130
+    shell.wait("\x1b[?2004l")
+    shell.wait_for_mode(lambda mode: mode & termios.ECHO and mode & termios.ICANON)
 
 
 def test_a_pasted_tab_stays_one_and_the_history_is_private_and_outlasts_a_kill(server, tmp_path):
