@@ -75,6 +75,13 @@ def test_a_plan_is_shown_whole_and_line_by_line(server, shell):
     shell.wait(plan.replace("\n", "\r\n"))
 
 
+def test_commands_and_statements_may_be_pasted_together(server, shell):
+    server.request("/write", "phone,device_id=p v=4711 1", db="home")
+    shell.type("\x1b[200~\\c home\nSELECT v FROM phone;\n\\q\x1b[201~\r")
+    shell.wait("4711")
+    assert shell.process.wait(PATIENCE_S) == 0
+
+
 def test_lines_typed_while_a_query_runs_are_run_after_it(server, tmp_path):
     terminal = Terminal("sql", "--url", server.url, env={"XDG_STATE_HOME": str(tmp_path)})
     try:

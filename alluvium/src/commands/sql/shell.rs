@@ -79,7 +79,7 @@ pub(super) fn run(runtime: &Runtime, client: Client, format: Format) -> anyhow::
         // Now, for a terminal that is closed ends the shell without a word. A history that cannot be kept is no reason not to answer.
         let _ = editor.sync_history();
         match line {
-            Signal::Success(line) => match shell.obey(line.trim()) {
+            Signal::Success(line) => match shell.obey_all(&line) {
                 Ok(Next::Line) => {}
                 Ok(Next::Leave) => return Ok(()),
                 Err(error) if matches!(error.downcast_ref(), Some(Exit::Interrupted)) => writeln!(err, "\ncancelled")?,
@@ -108,6 +108,16 @@ fn end_cleanly_when_told(runtime: &Runtime) -> std::io::Result<()> {
 }
 
 impl Shell<'_> {
+    /// Ends at the first error.
+    fn obey_all(&mut self, typed: &str) -> anyhow::Result<Next> {
+        for part in statement::commands_and_sql(typed) {
+            if let Next::Leave = self.obey(part)? {
+                return Ok(Next::Leave);
+            }
+        }
+        Ok(Next::Line)
+    }
+
     fn obey(&mut self, line: &str) -> anyhow::Result<Next> {
         if let Some(command) = line.strip_prefix('\\') {
             return self.obey_meta(command.trim_end_matches(';').trim());
@@ -334,9 +344,8 @@ struct EndsWithSemicolon;
 
 impl Validator for EndsWithSemicolon {
     fn validate(&self, line: &str) -> ValidationResult {
-        let trimmed = line.trim();
-        let is_word = matches!(trimmed, "quit" | "exit" | "help");
-        let done = trimmed.is_empty() || trimmed.starts_with('\\') || is_word || statement::is_complete(line);
+        let is_whole = |last: &str| last.starts_with('\\') || matches!(last, "quit" | "exit" | "help") || statement::is_complete(last);
+        let done = statement::commands_and_sql(line).pop().is_none_or(is_whole);
         if done { ValidationResult::Complete } else { ValidationResult::Incomplete }
     }
 }

@@ -21,6 +21,25 @@ pub(super) fn is_complete(text: &str) -> bool {
     after_last > 0 && !has_words(&text[after_last..])
 }
 
+/// What was typed or pasted into the shell, as the lines that are its own commands and the SQL between them.
+pub(super) fn commands_and_sql(mut text: &str) -> Vec<&str> {
+    let mut parts = Vec::new();
+    while let Some(at) = first_command(text) {
+        let (command, rest) = text[at..].split_once('\n').unwrap_or((&text[at..], ""));
+        parts.extend([&text[..at], command]);
+        text = rest;
+    }
+    parts.into_iter().chain([text]).map(str::trim).filter(|part| has_words(part)).collect()
+}
+
+/// The first `\` that stands where a statement could begin.
+fn first_command(text: &str) -> Option<usize> {
+    let mut scanner = Scanner { bytes: text.as_bytes(), at: 0 };
+    let mut words = std::iter::from_fn(|| scanner.next_plain()).filter(|(_, byte)| !byte.is_ascii_whitespace());
+    let mut before = b';';
+    words.find(|&(_, byte)| std::mem::replace(&mut before, byte) == b';' && byte == b'\\').map(|(at, _)| at)
+}
+
 /// Positions of the `;` that end statements.
 fn ends(text: &str) -> Vec<usize> {
     let mut ends = Vec::new();
@@ -141,6 +160,12 @@ impl<'a> Scanner<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_command_ends_with_its_line_and_begins_in_no_statement() {
+        let pasted = "\\c it's\nSELECT ';\n\\q'; -- \\x\n\\d\nSELECT\n\\l";
+        assert_eq!(commands_and_sql(pasted), ["\\c it's", "SELECT ';\n\\q'; -- \\x", "\\d", "SELECT\n\\l"]);
+    }
 
     #[test]
     fn a_script_is_cut_at_the_semicolons_that_end_statements() {
