@@ -1,6 +1,6 @@
 //! What Tab offers: SQL words, functions, tables, columns and the shell's own commands.
 //!
-//! The names are read from the catalog when the shell opens and after each statement that may have changed them. Where
+//! The names are read from the catalog when the shell opens, after `\c` and `\d`, and after each statement that may have changed them. Where
 //! the server cannot be asked there are fewer suggestions, never an error.
 
 use std::sync::{Arc, RwLock};
@@ -119,6 +119,9 @@ pub(super) const META: [&str; 9] = ["\\?", "\\c", "\\d", "\\format", "\\l", "\\q
 /// Tables and columns by name, shared between the shell and its completer.
 pub(super) type Names = Arc<RwLock<Vec<(String, &'static str)>>>;
 
+/// The kind of names that need `system.` before them.
+const SYSTEM_TABLE: &str = "system table";
+
 /// The next line waits no longer for names.
 const LONGEST_READ: Duration = Duration::from_secs(2);
 
@@ -134,7 +137,9 @@ pub(super) async fn refresh(client: &Client, names: &Names) {
 async fn read(client: &Client) -> Option<Vec<(String, &'static str)>> {
     let mut found = Vec::new();
     for (sql, kind) in [
-        ("SELECT DISTINCT table_name FROM information_schema.tables", "table"),
+        ("SELECT DISTINCT table_name FROM information_schema.tables WHERE table_schema <> 'system'", "table"),
+        ("SELECT table_name FROM information_schema.tables WHERE table_schema = 'system'", SYSTEM_TABLE),
+        ("SELECT DISTINCT table_schema FROM information_schema.tables", "database"),
         (
             "SELECT DISTINCT column_name FROM information_schema.columns WHERE table_schema NOT IN ('information_schema', 'system')",
             "column",
@@ -172,7 +177,7 @@ impl Completer for Offer {
             value: value.to_owned(),
             description: Some(kind.to_owned()),
             span,
-            append_whitespace: kind != "function",
+            append_whitespace: !matches!(kind, "function" | "database"),
             ..Suggestion::default()
         };
         if word.is_empty() {
@@ -187,7 +192,11 @@ impl Completer for Offer {
             return CompletionResult::fresh(offers);
         }
         if let Ok(names) = self.names.read() {
-            offers.extend(names.iter().filter(|(name, _)| fits(name)).map(|(name, kind)| suggest(&as_sql(name), kind)));
+            let written = |name: &str, kind: &str| match kind {
+                SYSTEM_TABLE if !before[..span.start].ends_with('.') => format!("system.{name}"),
+                _ => as_sql(name),
+            };
+            offers.extend(names.iter().filter(|(name, _)| fits(name)).map(|(name, kind)| suggest(&written(name, kind), kind)));
         }
         offers.extend(FUNCTIONS.iter().filter(|f| fits(f)).map(|f| suggest(&format!("{f}("), "function")));
         let lower = word.chars().all(|c| c.is_lowercase());
@@ -209,7 +218,8 @@ mod tests {
     }
 
     fn offered(line: &str) -> Vec<String> {
-        let names = [("phone", "table"), ("battery_pct", "column"), ("Table X", "table")].map(|(name, kind)| (name.to_owned(), kind));
+        let names = [("phone", "table"), ("battery_pct", "column"), ("Table X", "table"), ("shards", SYSTEM_TABLE)]
+            .map(|(name, kind)| (name.to_owned(), kind));
         let names = Arc::new(RwLock::new(names.to_vec()));
         Offer { names }.complete(line, line.len()).suggestions().iter().map(|s| s.value.clone()).collect()
     }
@@ -222,6 +232,8 @@ mod tests {
         assert_eq!(offered("select * from tab"), ["\"Table X\"", "table"]);
         assert_eq!(offered("select * from \"tab")[0], "\"Table X\"");
         assert_eq!(completed("select * from \"tab"), "select * from \"Table X\"");
+        assert_eq!(offered("from shar"), ["system.shards"]);
+        assert_eq!(offered("from system.shar"), ["shards"]);
         assert_eq!(offered("SEL"), ["SELECT"]);
         assert_eq!(offered("sel"), ["select"]);
         assert_eq!(offered("\\wa"), ["\\watch"]);

@@ -154,13 +154,7 @@ impl Shell<'_> {
             ("d", "") => self.ask(&tables_of(&self.client.db))?,
             ("d", table) => self.describe(table)?,
             ("c", "") => writeln!(err, "this is database {}", self.client.db)?,
-            ("c", name) => {
-                self.client.db = unquoted(name);
-                self.runtime.block_on(cancellable(async {
-                    refresh(&self.client, &self.names).await;
-                    Ok(())
-                }))?;
-            }
+            ("c", name) => self.client.db = unquoted(name),
             ("x", asked) => {
                 self.look.expanded = switched(self.look.expanded, asked)?;
                 writeln!(err, "each row as {}", if self.look.expanded { "a block of lines" } else { "a line" })?;
@@ -178,6 +172,12 @@ impl Shell<'_> {
             },
             ("watch", seconds) => self.watch(seconds)?,
             (other, _) => anyhow::bail!("no such command: \\{other} (\\? tells which there are)"),
+        }
+        if matches!(name, "c" | "d") {
+            self.runtime.block_on(cancellable(async {
+                refresh(&self.client, &self.names).await;
+                Ok(())
+            }))?;
         }
         Ok(Next::Line)
     }
