@@ -104,6 +104,16 @@ impl FileMeta {
         }
     }
 
+    /// Whether it may hold a row of these times: a `late/` file has none of most days between its oldest and its newest.
+    pub(crate) fn may_have(&self, times: &std::ops::RangeInclusive<i64>) -> bool {
+        let (first, last) = (*times.start(), *times.end());
+        let has_a_day = |days: &Vec<i32>| {
+            let next = days.get(days.partition_point(|&day| day < Timestamp(first).day()));
+            days.is_empty() || next.is_some_and(|&day| day <= Timestamp(last).day())
+        };
+        self.min_time <= last && first <= self.max_time && self.days.as_ref().is_none_or(has_a_day)
+    }
+
     /// Whether its path stays below the shard's folder: a file that came from elsewhere is written there.
     pub(crate) fn is_inside(&self) -> bool {
         let mut parts = self.path.split('/');

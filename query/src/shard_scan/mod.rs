@@ -49,6 +49,8 @@ use self::read::Read;
 const MAX_DECODERS: usize = 1_024;
 /// And for one that makes groups cheaper: these can spill, and decoders cannot.
 const MAX_DECODERS_FOR_GROUPS: usize = 4 * MAX_DECODERS;
+/// And for one that spares a sort of all rows.
+const MAX_DECODERS_FOR_SORT: usize = 16 * MAX_DECODERS;
 
 /// Rows read, as the plan's figures name them.
 pub(crate) const ROWS_SCANNED: &str = "rows_scanned";
@@ -133,7 +135,7 @@ impl ShardScanExec {
         let most = match scan.parts.request.table.tags().first().and_then(|tag| scope.orders_used.lock().get(&*tag.name).copied()) {
             None => MAX_DECODERS,
             Some(OrderUse::Groups) => MAX_DECODERS_FOR_GROUPS,
-            Some(OrderUse::Sort) => usize::MAX,
+            Some(OrderUse::Sort) => MAX_DECODERS_FOR_SORT,
         };
         // In the order of series all days are read at once; without it one after the other.
         Ok(match decoders > most && !scan.may_go_by_time() {

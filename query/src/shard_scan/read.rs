@@ -133,7 +133,7 @@ fn spans(view: Arc<View>, request: ScanRequest, sweep: Sweep, time: usize, wante
         let times = *span.start().max(wanted.start())..=*span.end().min(wanted.end());
         match times.is_empty() {
             true => Ok(Box::new(std::iter::empty()) as Rows),
-            false => view.scan(&ScanRequest { times, ..request.clone() }),
+            false => view.scan_by_time(&ScanRequest { times, ..request.clone() }),
         }
     };
     Ok(Box::new(spans.into_iter().flat_map(move |span| scan(span).unwrap_or_else(|e| Box::new(std::iter::once(Err(e)))))))

@@ -1,9 +1,10 @@
 //! Cuts a scan's time into spans for a reader who wants its newest (or its oldest) rows and will stop early.
 //!
 //! The spans follow each other in the direction of the sweep, do not overlap, and together hold every row of the request.
-//! Each is scanned by itself, merged like any scan, so that what is read of one span is final (docs/rules.md#1). A span is at most a day,
+//! Each is scanned by itself, merged like any scan, so that what is read of one span is final (docs/rules.md#1). A span is mostly a day,
 //! because a file holds a day: the scan of one span opens the files of that day. The first is short, because the
-//! newest rows are in memory, where a short span is cheap. Time between sources is skipped.
+//! newest rows are in memory, where a short span is cheap. Time between sources is skipped, and days without a file of their own
+//! are one span: a device whose clock is wrong brings decades of them.
 
 use std::ops::RangeInclusive;
 
@@ -14,6 +15,8 @@ use crate::Result;
 
 /// The first span of a sweep is no longer than this.
 const FIRST_NS: i64 = 15 * 60 * 1_000_000_000;
+/// The first spans, which end with their day in any case: most sweeps need no more.
+const SHORT_SPANS: usize = 2;
 /// Spans of one sweep; the last holds all that is left.
 const MAX_SPANS: usize = 1_000;
 
@@ -59,6 +62,7 @@ fn cut(times: &RangeInclusive<i64>, sources: &[(i64, i64)], sweep: Sweep) -> Vec
                 start..=last.min(day).min(short)
             }
         };
+        let span = if spans.len() < SHORT_SPANS { span } else { until_a_file(span, first..=last, sources, sweep) };
         if spans.len() + 1 == MAX_SPANS {
             spans.push(first..=last);
             break;
@@ -75,6 +79,18 @@ fn cut(times: &RangeInclusive<i64>, sources: &[(i64, i64)], sweep: Sweep) -> Vec
     spans
 }
 
+/// A span in which no source of a single day lies goes on, within what is `left`, until the day of the next such source.
+fn until_a_file(span: RangeInclusive<i64>, left: RangeInclusive<i64>, sources: &[(i64, i64)], sweep: Sweep) -> RangeInclusive<i64> {
+    let day = |time: i64| time.div_euclid(Timestamp::DAY);
+    let of_one_day = sources.iter().filter(|(min, max)| min <= left.end() && max >= left.start() && day(*min) == day(*max));
+    let days = of_one_day.map(|(min, _)| day(*min));
+    let (start, end) = span.into_inner();
+    match sweep {
+        Sweep::Newest => days.max().map_or(*left.start(), |next| start.min((next + 1).saturating_mul(Timestamp::DAY)))..=end,
+        Sweep::Oldest => start..=days.min().map_or(*left.end(), |next| end.max(next.saturating_mul(Timestamp::DAY).saturating_sub(1))),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -88,8 +104,19 @@ mod tests {
         let expected = [100 * H - FIRST_NS..=100 * H, 24 * H..=30 * H, 0..=24 * H - 1];
         assert_eq!(newest, expected);
         let oldest = cut(&(i64::MIN..=i64::MAX), &sources, Sweep::Oldest);
-        assert_eq!(oldest[..3], [H..=H + FIRST_NS, H + FIRST_NS + 1..=24 * H - 1, 24 * H..=48 * H - 1]);
+        assert_eq!(oldest[..3], [H..=H + FIRST_NS, H + FIRST_NS + 1..=24 * H - 1, 24 * H..=96 * H - 1]);
         assert_eq!(oldest.last().unwrap(), &(100 * H..=120 * H - 1));
+    }
+
+    #[test]
+    fn decades_that_only_a_wrong_clock_reaches_over_are_one_span() {
+        let days = (20_000..20_010).map(|day| (day * Timestamp::DAY, day * Timestamp::DAY + H));
+        let sources: Vec<_> = days.clone().chain([(5, 30_000 * Timestamp::DAY + H)]).collect();
+        for sweep in [Sweep::Newest, Sweep::Oldest] {
+            let spans = cut(&(i64::MIN..=i64::MAX), &sources, sweep);
+            assert_eq!(spans.len(), SHORT_SPANS + 1 + 10 + 1, "{spans:?}");
+            assert!(spans.iter().all(|span| days.clone().filter(|(min, _)| span.contains(min)).count() <= 1), "{spans:?}");
+        }
     }
 
     #[test]

@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use arrow::record_batch::RecordBatch;
-use model::{ColumnKind, ColumnType, Epoch, LogIndex, TableId};
+use model::{ColumnKind, ColumnType, Epoch, LogIndex, TableId, Timestamp};
 
-use super::parts::{Part, Source, WHOLE_BATCHES, few_together, for_merge, overlapping, read_groups, rows_of_each};
+use super::parts::{Part, Source, WHOLE_BATCHES, few_together, for_merge, one_after_the_other, overlapping, read_groups, rows_of_each};
 use super::{KeyFilter, Rows, ScanColumn, ScanRequest};
 use crate::batch_bytes::trimmed;
 use crate::last_rows::{self, LastRows};
@@ -18,6 +19,10 @@ use crate::merge::{merge, places};
 use crate::parquet_file::ParquetFiles;
 use crate::range::HashRange;
 use crate::{Error, Result};
+
+/// Files of days that a scan by time merges at once, unless one day has more; and their columns, each of which takes a decoder.
+const SPAN_FILES: usize = 32;
+const SPAN_DECODERS: usize = 1_024;
 
 /// The live files of each table in their order of writes. A file stays on disk while somebody holds its `Arc`.
 pub(crate) type LiveFiles = Arc<HashMap<TableId, Vec<Arc<FileMeta>>>>;
@@ -82,6 +87,36 @@ impl View {
     /// file is not merged. The rows of each series are in order of time.
     pub fn scan_by_time(&self, request: &ScanRequest) -> Result<Rows> {
         let request = self.visible(request)?;
+        let (spans, batch_rows) = (self.few_files_each(&request), request.batch_rows);
+        if spans.len() == 1 {
+            return Ok(few_together(self.span_by_time(request), batch_rows));
+        }
+        let view = self.clone();
+        let rows = spans.into_iter().map(move |times| Ok(view.span_by_time(ScanRequest { times, ..request.clone() })));
+        Ok(few_together(one_after_the_other(rows), batch_rows))
+    }
+
+    /// Cuts a request's time between days. One row of 1970 in a memtable or a `late/` file makes it overlap with all days since, which
+    /// would be merged with it at once. The price: its times are gone through for each span that it has rows of.
+    fn few_files_each(&self, request: &ScanRequest) -> Vec<RangeInclusive<i64>> {
+        let most = (SPAN_DECODERS / for_merge(request).projection.len()).min(SPAN_FILES);
+        let mut days: Vec<i32> = self.files_for(request).filter_map(|file| file.day).collect();
+        days.sort_unstable();
+        let (mut spans, mut start, mut files) = (Vec::new(), *request.times.start(), 0);
+        for of_day in days.chunk_by(i32::eq) {
+            if files > 0 && files + of_day.len() > most {
+                // It is not the first day, so its midnight is a time.
+                let midnight = i64::from(of_day[0]) * Timestamp::DAY;
+                spans.push(start..=midnight - 1);
+                (start, files) = (midnight, 0);
+            }
+            files += of_day.len();
+        }
+        spans.push(start..=*request.times.end());
+        spans
+    }
+
+    fn span_by_time(&self, request: ScanRequest) -> Rows {
         let mut parts = self.parts(&request);
         let device = request.table.tags().first().map(|tag| tag.id);
         if parts.len() > 1 && request.tags.iter().any(|tag| Some(tag.column) == device) {
@@ -90,8 +125,7 @@ impl View {
         // Sources that have no time in common have no row in common.
         let spans = overlapping(parts, Part::times);
         let groups = spans.into_iter().flat_map(|span| overlapping(span, Part::keys)).collect();
-        let batch_rows = request.batch_rows;
-        Ok(few_together(read_groups(groups, self.parquet.clone(), request), batch_rows))
+        read_groups(groups, self.parquet.clone(), request)
     }
 
     /// Whether a part may have rows of the wanted devices. A `late/` file is asked: it reaches over many days, which are all
@@ -216,8 +250,7 @@ impl View {
 
     pub(super) fn files_for<'a>(&'a self, request: &'a ScanRequest) -> impl Iterator<Item = &'a Arc<FileMeta>> {
         let filter = KeyFilter::new(request);
-        let may_match =
-            move |file: &&Arc<FileMeta>| request.may_want(file.min_time, file.max_time) && filter.may_lie_in(&file.min_key, &file.max_key);
+        let may_match = move |file: &&Arc<FileMeta>| file.may_have(&request.times) && filter.may_lie_in(&file.min_key, &file.max_key);
         self.files.get(&request.table.id).into_iter().flatten().filter(may_match)
     }
 

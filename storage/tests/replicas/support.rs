@@ -123,11 +123,15 @@ pub(crate) fn read(view: &View, table: u32) -> Rows {
     let catalog = catalog();
     let table = catalog.table(TableId(table)).unwrap().1;
     let request = ScanRequest::whole(table, 50);
+    match view.scan(&request) {
+        Err(Error::StaleSchema { newest: None, .. }) => Rows::new(),
+        batches => rows_in(batches.unwrap()),
+    }
+}
+
+/// Those of a scan of all columns.
+pub(crate) fn rows_in(batches: storage::scan::Rows) -> Rows {
     let mut rows = Rows::new();
-    let batches = match view.scan(&request) {
-        Err(Error::StaleSchema { newest: None, .. }) => return rows,
-        batches => batches.unwrap(),
-    };
     for batch in batches {
         let batch = batch.unwrap();
         let c = batch.columns();
