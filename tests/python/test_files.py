@@ -6,6 +6,8 @@ import shutil
 
 import duckdb
 
+from conftest import PROGRAM, Server
+
 SECOND = 1_780_000_000
 
 
@@ -84,6 +86,21 @@ def test_doctor_finds_nothing_wrong_in_a_stopped_directory_and_a_flipped_bit_in_
     damaged = server.run("doctor", server.data_dir)
     assert damaged.returncode == 1
     assert path.name in damaged.stdout + damaged.stderr
+
+
+def test_more_files_are_merged_than_the_process_may_have_open(tmp_path):
+    limited = tmp_path / "limited"
+    limited.write_text(f'#!/bin/sh\nulimit -n 128 && exec "{PROGRAM}" "$@"\n')
+    limited.chmod(0o755)
+    server = Server(tmp_path / "data", "--shards", 1, program=limited)
+    try:
+        for day in range(150):
+            lines = "\n".join(f"w,device_id={device} v={day}i {SECOND + day * 86_400}" for device in "ab")
+            assert server.request("/write", lines, db="default", precision="s")[0] == 204
+            server.sql("FLUSH")
+        assert [row["v"] for row in server.sql("SELECT * FROM w ORDER BY device_id NULLS FIRST, time")] == 2 * list(range(150))
+    finally:
+        server.kill()
 
 
 def without(part):

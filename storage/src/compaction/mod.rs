@@ -113,7 +113,6 @@ fn merge_into(
     let has_gaps = last - first >= days.len() as i64;
     let table = new.table.clone();
     let request = ScanRequest { times: cutoff.0.max(start)..=end, ..whole(files, &table) };
-    // All are opened before the first row is read, so that none can be removed under the merge.
     let sources = plan.inputs.iter().map(|meta| {
         let rows = files.scan(meta, &request)?;
         Ok(if range.is_narrower_than(meta.range_version) { within(range, &table, rows) } else { rows })

@@ -115,10 +115,13 @@ impl ParquetFiles {
         }
         // Not under the lock: a slow disk must not hold up scans of files that are open. Two scans may open one file
         // twice; the second replaces the first.
-        let file = Arc::new(ParquetFile::open(&*self.disk, self.dir.join(&meta.path), meta)?);
+        let mut file = ParquetFile::open(&*self.disk, self.dir.join(&meta.path), meta)?;
+        file.disk = Some(self.disk.clone());
+        let file = Arc::new(file);
         let bytes = file.memory_bytes();
         let closed = OPEN.lock().insert(name, file.clone(), bytes);
-        drop(closed);
+        // A merge of many files would hold them all, and leave none for connections and logs.
+        closed.iter().for_each(|file| file.give_handle_back());
         Ok(file)
     }
 

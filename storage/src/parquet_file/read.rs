@@ -47,7 +47,9 @@ const SHORTER_BY_TEXTS: usize = 8;
 /// An open file: its footer and page checksums at hand.
 pub struct ParquetFile {
     pub(super) path: Arc<Path>,
-    file: Arc<dyn ReadAt>,
+    handle: Mutex<Handle>,
+    /// Where it is found again; `None`: it keeps its handle.
+    pub(super) disk: Option<Arc<dyn Disk>>,
     len: u64,
     pages: Arc<[Page]>,
     arrow: ArrowReaderMetadata,
@@ -57,6 +59,14 @@ pub struct ParquetFile {
     text_bytes: Vec<u64>,
     min_time: i64,
     max_time: i64,
+}
+
+/// How the bytes of a file are reached.
+#[derive(Clone)]
+enum Handle {
+    Open(Arc<dyn ReadAt>),
+    /// It is opened for each read.
+    GivenBack(Arc<dyn Disk>),
 }
 
 impl fmt::Debug for ParquetFile {
@@ -178,7 +188,33 @@ impl ParquetFile {
         }
         let text_bytes = (0..leaves.len()).map(|leaf| sections::largest_texts(arrow.metadata(), leaf)).collect();
         let (min_time, max_time) = (meta.min_time, meta.max_time);
-        Ok(ParquetFile { path: path.into(), file, len, pages: pages.into(), arrow, leaves, text_bytes, min_time, max_time })
+        Ok(ParquetFile {
+            path: path.into(),
+            handle: Mutex::new(Handle::Open(file)),
+            disk: None,
+            len,
+            pages: pages.into(),
+            arrow,
+            leaves,
+            text_bytes,
+            min_time,
+            max_time,
+        })
+    }
+
+    /// Gives its handle back to the process. Whoever still reads it has pinned it on the disk, and opens it for each page.
+    pub(super) fn give_handle_back(&self) {
+        if let Some(disk) = &self.disk {
+            *self.handle.lock() = Handle::GivenBack(disk.clone());
+        }
+    }
+
+    fn read_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
+        let handle = self.handle.lock().clone();
+        match handle {
+            Handle::Open(file) => file.read_exact_at(bytes, offset),
+            Handle::GivenBack(disk) => disk.open(&self.path)?.read_exact_at(bytes, offset),
+        }
     }
 
     /// Rows in it.
@@ -199,7 +235,7 @@ impl ParquetFile {
                 return corrupt(at, "no page begins here");
             }
             bytes.resize(page.len as usize, 0);
-            self.file.read_exact_at(&mut bytes, at).map_err(|e| unreadable("read", &self.path, at, e))?;
+            self.read_at(&mut bytes, at).map_err(|e| unreadable("read", &self.path, at, e))?;
             if xxh3_64(&bytes) != page.sum {
                 return corrupt(at, "the checksum of a page does not match");
             }
@@ -210,7 +246,7 @@ impl ParquetFile {
             return corrupt(at, "the tail does not begin where the last page ends");
         }
         bytes.resize(meta.tail_bytes as usize, 0);
-        self.file.read_exact_at(&mut bytes, at).map_err(|e| unreadable("read", &self.path, at, e))?;
+        self.read_at(&mut bytes, at).map_err(|e| unreadable("read", &self.path, at, e))?;
         hash.update(&bytes);
         if hash.digest() != meta.checksum {
             return corrupt(0, "the checksum of the whole file does not match");
@@ -431,7 +467,7 @@ impl ChunkReader for CheckedReader {
             return Err(self.fail(corrupt(&self.file.path, start, format!("no page of {length} bytes begins here"))));
         };
         let mut bytes = vec![0; length];
-        if let Err(error) = self.file.file.read_exact_at(&mut bytes, start) {
+        if let Err(error) = self.file.read_at(&mut bytes, start) {
             return Err(self.fail(unreadable("read", &self.file.path, start, error)));
         }
         if xxh3_64(&bytes) != page.sum {
