@@ -72,6 +72,16 @@ def test_files_of_a_dropped_table_are_not_listed_as_live(server):
     assert {file["table"] for file in files_of(server)} == {"Smart TV"}
 
 
+def test_a_folder_leaves_with_its_last_file_and_comes_back_with_the_next(server):
+    for _ in range(2):
+        lines = "\n".join(f"w,device_id=a v=1 {SECOND + day * 86_400}" for day in range(3))
+        assert server.request("/write", lines, db="default", precision="s")[0] == 204
+        server.sql("FLUSH")
+        (late,) = server.data_dir.rglob("late")
+        server.sql("COMPACT")
+        assert not late.exists()
+
+
 def test_doctor_finds_nothing_wrong_in_a_stopped_directory_and_a_flipped_bit_in_a_file(server):
     write_mixed_rows(server)
     server.sql("FLUSH", db="home")

@@ -62,6 +62,8 @@ pub struct ParquetFiles {
     /// By which its open files are told from those of others.
     owner: u64,
     damage: Damage,
+    /// Held while a folder is made and gets its first file, and while an empty one is removed.
+    folders: Mutex<()>,
     closing: Arc<AtomicBool>,
 }
 
@@ -79,6 +81,7 @@ impl ParquetFiles {
             next: AtomicU64::new(first),
             owner,
             damage: Damage::default(),
+            folders: Mutex::default(),
             closing: Arc::default(),
         })
     }
@@ -104,6 +107,7 @@ impl ParquetFiles {
 
     /// Begins a new file.
     pub fn create(self: &Arc<Self>, new: NewFile) -> Result<FileWriter> {
+        let _folders = self.folders.lock();
         FileWriter::create(self, new)
     }
 
@@ -182,11 +186,14 @@ impl ParquetFiles {
     pub(crate) fn rename_into_place(&self, from: &Path, meta: &FileMeta) -> Result<()> {
         let path = self.dir.join(&meta.path);
         let folder = path.parent().expect("a file lies in a folder");
-        self.disk.create_dir_all(folder).map_err(|e| Error::io("create", folder, e))?;
         // A name that a crash may forget is not renamed: the new one might be forgotten with it.
         let before = from.parent().expect("a file lies in a folder");
         self.disk.sync_dir(before).map_err(|e| Error::io("sync", before, e))?;
-        self.disk.rename(from, &path).map_err(|e| Error::io("rename", from, e))?;
+        {
+            let _folders = self.folders.lock();
+            self.disk.create_dir_all(folder).map_err(|e| Error::io("create", folder, e))?;
+            self.disk.rename(from, &path).map_err(|e| Error::io("rename", from, e))?;
+        }
         self.made_whole(&meta.path);
         self.sync_folders([meta])
     }
@@ -207,9 +214,11 @@ impl ParquetFiles {
         folders.iter().rev().try_for_each(|folder| self.disk.sync_dir(folder).map_err(|e| Error::io("sync", folder, e)))
     }
 
-    /// Removes files that nothing names any more. One that cannot be removed is left to the next start's search for orphans.
+    /// Removes files that nothing names any more, and folders that are empty then. One that cannot be removed is left to the next start's search for orphans.
     pub fn remove<'a>(&self, paths: impl IntoIterator<Item = &'a str>) {
+        let mut folders = BTreeSet::new();
         for relative in paths {
+            folders.extend(Path::new(relative).parent());
             self.forget(relative);
             self.damage.forget(relative);
             let path = self.dir.join(relative);
@@ -219,6 +228,21 @@ impl ParquetFiles {
                 Err(error) => tracing::warn!(path = %path.display(), %error, "could not remove a file that is not needed any more"),
             }
         }
+        // That of the day, of its table, of its database.
+        for day in folders {
+            day.ancestors().take(3).all(|folder| self.remove_if_empty(folder));
+        }
+    }
+
+    /// Whether it was removed.
+    fn remove_if_empty(&self, folder: &Path) -> bool {
+        use std::io::ErrorKind::{DirectoryNotEmpty, NotADirectory, NotFound};
+        let _folders = self.folders.lock();
+        let Err(error) = self.disk.remove_dir(&self.dir.join(folder)) else { return true };
+        if !matches!(error.kind(), DirectoryNotEmpty | NotADirectory | NotFound) {
+            tracing::warn!(folder = %folder.display(), %error, "could not remove an empty folder; the next start tries again");
+        }
+        false
     }
 
     /// Every Parquet file in the shard's folder, by path below it, whether the manifest names it or not.
@@ -233,17 +257,13 @@ impl ParquetFiles {
         Ok(found)
     }
 
-    /// Removes the folders of days whose files have all left, and those above that have none any more. Nobody may write here meanwhile.
+    /// Removes the folders of days whose files have all left, and those above that have none any more.
     pub(crate) fn remove_empty_folders(&self) -> Result<()> {
         let databases = self.below(names::FOLDER)?;
         let tables = self.each_below(&databases)?;
         let days = self.each_below(&tables)?;
         for folder in days.iter().chain(&tables).chain(&databases) {
-            match self.disk.remove_dir(&self.dir.join(folder)) {
-                Ok(()) => {}
-                Err(error) if matches!(error.kind(), std::io::ErrorKind::DirectoryNotEmpty | std::io::ErrorKind::NotADirectory) => {}
-                Err(error) => tracing::warn!(folder, %error, "could not remove an empty folder; the next start tries again"),
-            }
+            self.remove_if_empty(Path::new(folder));
         }
         Ok(())
     }
