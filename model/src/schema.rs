@@ -275,6 +275,13 @@ impl TableSchema {
         self.columns.iter().filter(|c| matches!(c.kind, ColumnKind::Field(_)))
     }
 
+    /// The table with all its tags and only some of its fields, for rows that have no others.
+    pub fn with_fields(&self, keep: impl Fn(ColumnId) -> bool) -> TableSchema {
+        let mut parts = TableParts::from(self.clone());
+        parts.columns.retain(|column| matches!(column.kind, ColumnKind::Tag { .. }) || keep(column.id));
+        parts.into()
+    }
+
     /// Adds a column, or finds that it is there; `true` if it was added. The first kind and type win.
     pub fn add(&mut self, new: &NewColumn, routing_tag: &str, limit: usize) -> Result<bool, SchemaError> {
         if let Some(existing) = self.column(&new.name) {

@@ -4,7 +4,7 @@
 //! days that have few. It names nothing in a manifest: it gives the files, verified and durable, for an edit to be
 //! proposed. If it fails, a full disk included, it leaves nothing behind and can be run again.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -12,7 +12,7 @@ use arrow::array::{AsArray, BooleanArray, RecordBatch};
 use arrow::buffer::BooleanBuffer;
 use arrow::compute::filter_record_batch;
 use arrow::datatypes::TimestampNanosecondType;
-use model::{Epoch, LogIndex, TableSchema, Timestamp};
+use model::{ColumnId, Epoch, LogIndex, TableSchema, Timestamp};
 
 use crate::Result;
 use crate::manifest::FileMeta;
@@ -23,6 +23,8 @@ use crate::scan::Rows;
 const MAX_HELD_BYTES: usize = 256 << 20;
 /// Rows from which a day gets a file of its own even if it is not the newest.
 const OWN_FILE_ROWS: u64 = 64 * 1024;
+/// Fields without any value that a file still has columns for: other readers like files that are alike.
+const MAX_EMPTY_FIELDS: usize = 64;
 
 /// The rows of one table in the sealed memtables.
 pub struct FlushTable {
@@ -77,6 +79,15 @@ fn write_tables(
         by_day.finish(written)?;
     }
     files.sync_folders(written.iter())
+}
+
+/// The columns of files whose rows have only `these` fields. An empty one takes nearly the time of a full one, and a single line may have given
+/// the table a thousand.
+pub(crate) fn columns_for(table: &Arc<TableSchema>, these: &BTreeSet<ColumnId>) -> Arc<TableSchema> {
+    match table.fields().filter(|field| !these.contains(&field.id)).count() {
+        ..=MAX_EMPTY_FIELDS => table.clone(),
+        _ => Arc::new(table.with_fields(|field| these.contains(&field))),
+    }
 }
 
 /// Which days get a file of their own; the others share a `late/` file.

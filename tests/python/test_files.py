@@ -65,6 +65,23 @@ def test_duckdb_reads_the_rows_that_sql_gives(server):
     assert folders == {row["day"][:10] for row in of_sql}
 
 
+def test_one_wide_line_does_not_widen_the_files_of_other_days(server):
+    def flush(*days):
+        lines = [f"w,device_id=a {fields} {SECOND + day * 86_400}" for day, fields in enumerate(days)]
+        assert server.request("/write", "\n".join(lines), db="default", precision="s")[0] == 204
+        server.sql("FLUSH")
+
+    def widths():
+        return sorted(len(duckdb.read_parquet(str(server.data_dir / file["path"]), hive_partitioning=False).columns) for file in files_of(server))
+
+    flush(",".join(f"f{i}=0" for i in range(200)), "f7=2,f8=2")
+    flush("f7=1", "f8=3,f199=3")
+    assert widths() == [5, 5, 202, 202]
+    server.sql("COMPACT")
+    assert widths() == [5, 202]
+    assert [list(row.values()) for row in server.sql("SELECT f0, f7, f8, f199 FROM w ORDER BY time")] == [[0, 1, 0, 0], [None, 2, 3, 3]]
+
+
 def test_files_of_a_dropped_table_are_not_listed_as_live(server):
     write_mixed_rows(server)
     server.sql("FLUSH", db="home")

@@ -19,7 +19,7 @@ use model::{TableSchema, Timestamp};
 pub use self::plan::{Eagerness, Obstacles, Plan, Step, plan};
 pub use self::room::MergeRoom;
 use crate::Result;
-use crate::flush::{ByDay, select};
+use crate::flush::{ByDay, columns_for, select};
 use crate::manifest::{FileMeta, ManifestEdit};
 use crate::merge;
 use crate::parquet_file::{Effort, NewFile, ParquetFiles};
@@ -30,6 +30,8 @@ use crate::scan::{Rows, ScanColumn, ScanRequest, within};
 const BATCH_ROWS: usize = 8 * 1024;
 /// Days whose files are written at the same time when `late/` files are cut; with more these are read several times.
 const DAYS_AT_ONCE: usize = 32;
+/// And their columns together: each has a compressor, which no row group counts.
+const COLUMNS_AT_ONCE: usize = 2_048;
 
 /// Runs a plan and gives the edit to propose. `database` and `table` are its table's, `cutoff` the first instant that its
 /// database keeps, `range` the shard's: rows outside of it are left out too.
@@ -63,6 +65,8 @@ fn write(
     kept: (Timestamp, HashRange),
     outputs: &mut Vec<FileMeta>,
 ) -> Result<()> {
+    let read = if plan.step == Step::Expire { &[] } else { &plan.inputs[..] };
+    let table = &columns_for(table, &files.columns(read)?);
     let ((from, to), range_version) = (plan.span(), kept.1.version);
     let new = NewFile { database, table: table.clone(), day: None, level: plan.level(), from, to, range_version, effort: Effort::Rich };
     match &plan.step {
@@ -70,7 +74,7 @@ fn write(
         Step::Merge(day) => merge_into(files, plan, new, &[*day], &[*day], kept, outputs),
         Step::Late(apart) => {
             let (own, shared) = plan::sift(&rows_of_days(files, plan, table, kept.0)?, apart);
-            for days in own.chunks(DAYS_AT_ONCE) {
+            for days in own.chunks((COLUMNS_AT_ONCE / (1 + table.columns().len())).clamp(1, DAYS_AT_ONCE)) {
                 merge_into(files, plan, new.clone(), days, days, kept, outputs)?;
             }
             if shared.is_empty() { Ok(()) } else { merge_into(files, plan, new, &shared, &[], kept, outputs) }

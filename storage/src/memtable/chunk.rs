@@ -89,6 +89,11 @@ impl Chunk {
         }
     }
 
+    /// The fields that it has columns for.
+    pub(super) fn fields(&self) -> impl Iterator<Item = ColumnId> {
+        self.columns.iter().map(|column| column.id)
+    }
+
     /// Whether so many values of a batch may join it: not where its columns would become nearly all absent values.
     pub(super) fn stays_dense_with(&self, batch: &PointBatch, values: usize) -> bool {
         let allowed = (FREE_PADDING + PADDING_PER_VALUE * (self.values + values)).saturating_sub(self.padding);

@@ -18,11 +18,11 @@ mod chunk;
 mod series;
 mod sorted;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use hashbrown::HashMap;
-use model::{Bitmap, PointBatch, TableId, Timestamp};
+use model::{Bitmap, ColumnId, PointBatch, TableId, Timestamp};
 
 use self::chunk::{CHUNK_ROWS, COPY_ROWS, Chunk, MAX_CHUNKS};
 use self::series::{KeyBlock, SeriesIndex};
@@ -184,6 +184,11 @@ impl TableRows {
     /// The highest schema version by which a row's columns were looked up.
     pub(crate) fn schema_version(&self) -> u32 {
         self.schema_version
+    }
+
+    /// The fields of which any row may have a value.
+    pub(crate) fn fields(&self) -> BTreeSet<ColumnId> {
+        self.chunks.iter().flat_map(|chunk| chunk.fields()).collect()
     }
 
     /// The oldest and the newest time.

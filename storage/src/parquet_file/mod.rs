@@ -23,7 +23,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
 
-use model::ReplicaId;
+use model::{ColumnId, ReplicaId};
 use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit};
 
@@ -145,6 +145,15 @@ impl ParquetFiles {
         let rows = self.open(meta).and_then(|file| file.scan(request)).map_err(|error| self.damage.met(&meta.path, error))?;
         let (files, path) = (self.clone(), meta.path.clone());
         Ok(Box::new(rows.map(move |batch| batch.map_err(|error| files.damage.met(&path, error)))))
+    }
+
+    /// The tags and fields of which any of these files may have a value. Damage is taken note of.
+    pub(crate) fn columns(&self, files: &[FileMeta]) -> Result<BTreeSet<ColumnId>> {
+        let mut columns = BTreeSet::new();
+        for meta in files {
+            columns.extend(self.open(meta).map_err(|error| self.damage.met(&meta.path, error))?.columns());
+        }
+        Ok(columns)
     }
 
     /// What was found damaged.

@@ -217,6 +217,15 @@ impl ParquetFile {
         }
     }
 
+    /// The tags and fields of which it may have a value.
+    pub(super) fn columns(&self) -> impl Iterator<Item = ColumnId> {
+        let is_empty = |leaf: usize| {
+            let mut groups = self.arrow.metadata().row_groups().iter();
+            groups.all(|group| group.column(leaf).statistics().and_then(|told| told.null_count_opt()) == Some(group.num_rows() as u64))
+        };
+        self.leaves.iter().enumerate().filter_map(move |(leaf, column)| column.filter(|_| !is_empty(leaf)))
+    }
+
     /// Rows in it.
     pub fn rows(&self) -> u64 {
         self.arrow.metadata().file_metadata().num_rows() as u64

@@ -267,10 +267,11 @@ impl Shard {
                 let newest = Some(rows.schema_version());
                 return Some(Err(Error::StaleSchema { table: schema.name.clone(), asked: schema.version, newest }));
             }
-            let request = kept(&view, schema);
+            let schema = flush::columns_for(schema, &rows.fields());
+            let request = kept(&view, &schema);
             let sorted = rows.sorted(&request);
             (sorted.len() > 0).then(|| {
-                Ok(FlushTable { database: database.name.clone(), schema: schema.clone(), days: rows.days(), rows: sorted.read(&request) })
+                Ok(FlushTable { database: database.name.clone(), schema, days: rows.days(), rows: sorted.read(&request) })
             })
         });
         let (term, end) = sealed.end;
