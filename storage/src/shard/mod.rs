@@ -112,7 +112,8 @@ pub struct Shard {
     options: ShardOptions,
     parquet: Arc<ParquetFiles>,
     flushing: Mutex<()>,
-    compacting: Mutex<()>,
+    /// The table that was merged last: they take turns.
+    compacting: Mutex<Option<TableId>>,
     saving: Mutex<()>,
     names: Arc<Mutex<()>>,
     own_rows: Mutex<OwnRows>,
@@ -288,7 +289,7 @@ impl Shard {
     /// Runs the next compaction (of `table`, or of all), and gives the edit to propose; `None`: there is none. Refused while this
     /// replica is behind; while a part is being split off nothing pays, and to merge until each row stands once is refused.
     pub fn compact(&self, catalog: &Catalog, table: Option<TableId>, eagerness: Eagerness) -> Result<Option<ManifestEdit>> {
-        let _one_at_a_time = self.compacting.lock();
+        let mut merged_last = self.compacting.lock();
         self.tidy()?;
         self.refuse_if_behind()?;
         // The view keeps the inputs on disk until their rows are in the output. Under one lock: a view from before a split has
@@ -308,19 +309,24 @@ impl Shard {
             let of = files.first().and_then(|file| catalog.table(file.table));
             of.is_some_and(|(_, schema)| files.iter().all(|file| file.schema_version <= schema.version))
         };
-        let files = view.files.values().filter(known).flatten().map(|file| &**file);
+        let mut in_turn: Vec<TableId> = view.files.keys().copied().filter(|id| table.is_none_or(|table| table == *id)).collect();
+        in_turn.sort_unstable_by_key(|&id| (Some(id) <= *merged_last, id));
         let choose = |room| {
             let obstacles = match eagerness {
                 Eagerness::WhenItPays => Obstacles { damaged: self.parquet.damage().paths(), room },
                 // Whoever asks for all is told what cannot be read, or does not fit.
                 Eagerness::UntilEachRowStandsOnce { .. } => Obstacles::default(),
             };
-            compaction::plan(files, &view.cutoffs, &view.range, table, eagerness, &obstacles)
+            let mut tables = in_turn.iter().map(|id| &view.files[id]).filter(known);
+            tables.find_map(|files| {
+                compaction::plan(files.iter().map(|file| &**file), &view.cutoffs, &view.range, table, eagerness, &obstacles)
+            })
         };
         let Some((plan, _room)) = self.options.merge_room.take(self.free_bytes(), choose) else {
             // Whoever reads the folder after the last merge finds each row once.
             return self.tidy_now().map(|()| None);
         };
+        *merged_last = Some(plan.table);
         let (database, schema) = catalog.table(plan.table).expect("only files of known tables were offered");
         let cutoff = Timestamp(view.cutoffs.get(&database.id.0).copied().unwrap_or(i64::MIN));
         let edit = compaction::compact(&self.parquet, &plan, database.name.clone(), schema, cutoff, view.range)?;

@@ -41,3 +41,19 @@ fn a_merge_ends_when_its_shard_is_closing_and_leaves_nothing() {
     assert!(matches!(shard.compact(&catalog(), None, EAGER), Err(Error::Closed { .. })));
     assert_eq!((disk.files(), shard.stats().damaged), (before, 0));
 }
+
+#[test]
+fn tables_take_turns() {
+    let shard = open_on(&FaultyDisk::new(1), 1).unwrap();
+    for table in 1..=3 {
+        let at = u64::from(table - 1) * 3;
+        let two_days = flushed(&[&shard], at, &write(at + 1, table, &rows("d1", 0..24, 1)));
+        apply(&shard, at + 2, &Entry::Manifest(two_days));
+    }
+    let mut merged = Vec::new();
+    while let Some(edit) = shard.compact(&catalog(), None, EAGER).unwrap() {
+        merged.push(edit.files()[0].table.0);
+        apply(&shard, 8 + merged.len() as u64, &Entry::Manifest(edit));
+    }
+    assert_eq!(merged, [1, 2, 3, 1, 2, 3]);
+}
