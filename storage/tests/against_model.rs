@@ -273,7 +273,8 @@ impl World {
 
     fn compact(&mut self) {
         let full = self.rng.random_bool(0.5);
-        let eagerness = if full { EAGER } else { Eagerness::WhenItPays };
+        let unasked = [Eagerness::WhenItPays, Eagerness::AlsoDaysAtRest { since: LogIndex(u64::MAX) }];
+        let eagerness = if full { EAGER } else { *unasked.choose(&mut self.rng).unwrap() };
         self.shard.recall(&self.catalog, &Arc::default());
         while let Some(edit) = self.shard.compact(&self.catalog, None, eagerness).unwrap() {
             let ManifestEdit::Compact { inputs, .. } = &edit else { panic!("a compaction's edit") };

@@ -1,5 +1,7 @@
 //! A shard's second thread: its files become fewer, and are read through for damage meanwhile.
 
+use std::time::Duration;
+
 use crossbeam::channel::Receiver;
 use model::{LogIndex, TableId};
 use storage::Scrub;
@@ -10,12 +12,33 @@ use tokio::time::Instant;
 use super::{Ask, Chore, LOOK_EVERY, Retry, Unapplied, Work, tell, written};
 use crate::{Error, Result};
 
+/// A day that has got no file for so long, or up to twice as long, is at rest. One that is written to gets one every ten minutes.
+const REST: Duration = Duration::from_secs(3600);
+
+/// How far the files reached a while ago. No time of day is asked: devices write any day at any time.
+struct Rest {
+    noted: (Instant, LogIndex),
+    before: Option<LogIndex>,
+}
+
+impl Rest {
+    /// For merges that nobody asks for, now that the files reach to `flushed`.
+    fn eagerness(&mut self, now: Instant, flushed: LogIndex) -> Eagerness {
+        if now >= self.noted.0 + REST {
+            self.before = Some(std::mem::replace(&mut self.noted, (now, flushed)).1);
+        }
+        self.before.map_or(Eagerness::WhenItPays, |since| Eagerness::AlsoDaysAtRest { since })
+    }
+}
+
 impl Work {
     /// Compacts until it is told to end.
     pub(super) fn compact_until(&self, asks: &Receiver<Ask>) {
         let mut retry: Option<Retry> = None;
         let (mut scrub, mut scrubbed) = (Scrub::default(), Instant::now());
         let mut unapplied = None;
+        let flushed = || self.replica.store().flushed().0.map_or(LogIndex(0), |(_, index)| index);
+        let mut rest = Rest { noted: (Instant::now(), flushed()), before: None };
         while let Some(now) = self.wait(asks, retry.map_or(LOOK_EVERY * 12, |retry| retry.pause)) {
             let since = std::mem::replace(&mut scrubbed, Instant::now()).elapsed();
             self.replica.metrics().scrubbed_bytes.inc_by(scrub.step(self.replica.store(), since));
@@ -27,7 +50,7 @@ impl Work {
                 continue;
             }
             for (table, done) in now {
-                let upto = self.replica.store().flushed().0.map_or(LogIndex(0), |(_, index)| index);
+                let upto = flushed();
                 // Files of a table that this node has not heard of yet would be left as they are.
                 let result = self
                     .wait_for(self.metadata.refresh())
@@ -36,7 +59,7 @@ impl Work {
                 let _ = done.send(result);
             }
             // Who asks meanwhile does not wait until nothing pays any more.
-            if let Err(error) = self.compact(None, Eagerness::WhenItPays, &mut unapplied, || asks.is_empty()) {
+            if let Err(error) = self.compact(None, rest.eagerness(Instant::now(), flushed()), &mut unapplied, || asks.is_empty()) {
                 failed = Some(self.failed(Chore::Compact, &error, retry));
             }
             retry = failed;
@@ -69,5 +92,19 @@ impl Work {
                 return Ok(());
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_what_was_flushed_an_hour_ago_is_at_rest() {
+        let start = Instant::now();
+        let mut rest = Rest { noted: (start, LogIndex(0)), before: None };
+        let mut after = |minutes| rest.eagerness(start + Duration::from_secs(60 * minutes), LogIndex(minutes));
+        assert_eq!(after(59), Eagerness::WhenItPays);
+        assert_eq!([60, 119, 120].map(after), [0, 0, 60].map(|since| Eagerness::AlsoDaysAtRest { since: LogIndex(since) }));
     }
 }

@@ -298,7 +298,7 @@ impl Shard {
             let state = self.state.lock();
             if state.is_splitting() {
                 return match eagerness {
-                    Eagerness::WhenItPays => Ok(None),
+                    Eagerness::WhenItPays | Eagerness::AlsoDaysAtRest { .. } => Ok(None),
                     Eagerness::UntilEachRowStandsOnce { .. } => Err(Error::Splitting { shard: self.options.shard }),
                 };
             }
@@ -313,14 +313,20 @@ impl Shard {
         in_turn.sort_unstable_by_key(|&id| (Some(id) <= *merged_last, id));
         let choose = |room| {
             let obstacles = match eagerness {
-                Eagerness::WhenItPays => Obstacles { damaged: self.parquet.damage().paths(), room },
+                Eagerness::WhenItPays | Eagerness::AlsoDaysAtRest { .. } => Obstacles { damaged: self.parquet.damage().paths(), room },
                 // Whoever asks for all is told what cannot be read, or does not fit.
                 Eagerness::UntilEachRowStandsOnce { .. } => Obstacles::default(),
             };
-            let mut tables = in_turn.iter().map(|id| &view.files[id]).filter(known);
-            tables.find_map(|files| {
-                compaction::plan(files.iter().map(|file| &**file), &view.cutoffs, &view.range, table, eagerness, &obstacles)
-            })
+            let next = |eagerness| {
+                let tables = in_turn.iter().map(|id| &view.files[id]).filter(known);
+                let mut tables = tables.map(|files| files.iter().map(|file| &**file));
+                tables.find_map(|files| compaction::plan(files, &view.cutoffs, &view.range, table, eagerness, &obstacles))
+            };
+            match eagerness {
+                // The files of a busy table do not pile up behind the old days of others.
+                Eagerness::AlsoDaysAtRest { .. } => next(Eagerness::WhenItPays).or_else(|| next(eagerness)),
+                _ => next(eagerness),
+            }
         };
         let Some((plan, _room)) = self.options.merge_room.take(self.free_bytes(), choose) else {
             // Whoever reads the folder after the last merge finds each row once.
