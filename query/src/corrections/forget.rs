@@ -164,7 +164,8 @@ impl ExecutionPlan for ForgetExec {
     }
 
     fn statistics_from_inputs(&self, inputs: &[Arc<Statistics>], _args: &StatisticsArgs) -> Result<Arc<Statistics>> {
-        Ok(inputs[0].clone())
+        // By the same least and greatest value a filter would learn again that a column is constant.
+        Ok(Arc::new(Statistics { column_statistics: Statistics::unknown_column(&self.schema()), ..Statistics::clone(&inputs[0]) }))
     }
 
     fn execute(&self, partition: usize, context: Arc<TaskContext>) -> Result<SendableRecordBatchStream> {
