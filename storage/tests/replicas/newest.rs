@@ -167,3 +167,22 @@ fn the_newest_rows_of_all_tables_together_keep_within_their_bound() {
     let bytes: usize = at_hand.iter().flatten().map(|batch| batch.get_array_memory_size()).sum();
     assert!(bytes <= 1 << 20, "{bytes} bytes");
 }
+
+#[test]
+fn a_table_that_found_no_room_gets_that_of_a_dropped_one() {
+    let shard = open_on(&FaultyDisk::new(1), 1).unwrap();
+    let many: Rows = (0..4 * DEVICES).flat_map(|number| rows(&device(number), 0..1, 1)).collect();
+    let is_at_hand = |table| {
+        shard.recall(&catalog(), &Arc::default());
+        shard.view().latest(&ScanRequest::whole(catalog().table(TableId(table)).unwrap().1, 50)).unwrap().is_some()
+    };
+    let too_much = TABLES.into_iter().find(|&table| {
+        let at = u64::from(table - 1) * 3;
+        let edit = flushed(&[&shard], at, &write(at + 1, table, &many));
+        apply(&shard, at + 2, &Entry::Manifest(edit));
+        !is_at_hand(table)
+    });
+    let too_much = too_much.expect("not all fit");
+    apply(&shard, u64::from(too_much) * 3, &Entry::DropTables(vec![TableId(1)]));
+    assert!(is_at_hand(too_much));
+}

@@ -337,6 +337,7 @@ impl State {
     pub(super) fn drop_tables(&mut self, index: LogIndex, tables: &[TableId]) -> Outcome {
         self.begin(index);
         self.pieces.clear();
+        self.make_room_of(tables);
         tables.iter().for_each(|&table| self.forget_rows(table));
         if self.has_effect_of(index) {
             return Outcome::Done;

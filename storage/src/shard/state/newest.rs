@@ -85,6 +85,14 @@ impl State {
         }
     }
 
+    /// These tables are being dropped. Where that frees memory, those that found none are tried again.
+    pub(super) fn make_room_of(&mut self, dropped: &[TableId]) {
+        self.too_large.retain(|table| !dropped.contains(table));
+        if dropped.iter().any(|&table| self.last_rows.get(table).is_some()) {
+            self.unsure.extend(std::mem::take(&mut self.too_large).into_iter().map(|table| (table, 0)));
+        }
+    }
+
     /// Keeps a table's newest rows as of the flushed index, if all tables' together fit.
     fn keep_last_rows(&mut self, table: TableId, rows: Arc<TableLastRows>, max_bytes: usize) {
         self.last_rows.remove(table);
