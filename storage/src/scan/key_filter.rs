@@ -10,8 +10,8 @@ use super::ScanRequest;
 pub(crate) struct KeyFilter<'a> {
     /// How the keys begin that have one of the wanted routing tags; `None`: any will do.
     beginnings: Option<Beginnings>,
-    /// Filters of other tags: place in the key, wanted values.
-    others: Vec<(usize, &'a [Option<String>])>,
+    /// Filters of other tags: place in the key, wanted values in order.
+    others: Vec<(usize, Vec<Option<&'a str>>)>,
 }
 
 #[derive(Debug, Default)]
@@ -31,7 +31,11 @@ impl<'a> KeyFilter<'a> {
                 ColumnKind::Tag { position: 0 } if filter.beginnings.is_none() => {
                     filter.beginnings = Some(Beginnings::of(&tag.values));
                 }
-                ColumnKind::Tag { position } => filter.others.push((position as usize, &tag.values)),
+                ColumnKind::Tag { position } => {
+                    let mut values: Vec<Option<&str>> = tag.values.iter().map(Option::as_deref).collect();
+                    values.sort_unstable();
+                    filter.others.push((position as usize, values));
+                }
                 ColumnKind::Field(_) => unreachable!("a tag filter names a tag"),
             }
         }
@@ -52,7 +56,7 @@ impl<'a> KeyFilter<'a> {
         }
         self.others.iter().all(|(position, values)| {
             let tag = KeyTags::new(key).nth(*position).and_then(|tag| tag.expect("keys are whole"));
-            values.iter().any(|v| v.as_deref() == tag.as_deref())
+            values.binary_search(&tag.as_deref()).is_ok()
         })
     }
 
