@@ -10,7 +10,7 @@ use datafusion::catalog::{MemTable, Session, TableProvider};
 use datafusion::common::{Column, Result, plan_err};
 use datafusion::datasource::provider_as_source;
 use datafusion::functions_aggregate::expr_fn::{count, max, min, sum};
-use datafusion::logical_expr::{Expr, LogicalPlanBuilder, TableType, lit};
+use datafusion::logical_expr::{Expr, LogicalPlan, LogicalPlanBuilder, TableType, Union, lit};
 use datafusion::physical_plan::ExecutionPlan;
 use model::schema::TIME_COLUMN;
 
@@ -27,7 +27,7 @@ pub(crate) fn view(scope: &Scope) -> Result<Arc<dyn TableProvider>> {
         return Ok(Arc::new(TooMany { tables: database.tables.len() }));
     }
     let named = |name: &str| Expr::Column(Column::new_unqualified(name));
-    let mut all: Option<LogicalPlanBuilder> = None;
+    let mut all = Vec::new();
     for (i, table) in database.tables.values().enumerate() {
         if !table.column(&database.routing_tag).is_some_and(|c| matches!(c.kind, model::ColumnKind::Tag { .. })) {
             continue;
@@ -40,12 +40,13 @@ pub(crate) fn view(scope: &Scope) -> Result<Arc<dyn TableProvider>> {
                 vec![min(named(TIME_COLUMN)).alias("first_seen"), max(named(TIME_COLUMN)).alias("last_seen"), count(lit(1)).alias("rows")],
             )?
             .project(["device_id", "first_seen", "last_seen", "rows"].map(named))?;
-        all = Some(match all {
-            None => one,
-            Some(before) => before.union(one.build()?)?,
-        });
+        all.push(Arc::new(one.build()?));
     }
-    let Some(all) = all else { return empty() };
+    let all = match &all[..] {
+        [] => return empty(),
+        [one] => LogicalPlanBuilder::from(one.clone()),
+        _ => LogicalPlanBuilder::from(LogicalPlan::Union(Union::try_new(all)?)),
+    };
     let plan = all
         .filter(named("device_id").is_not_null())?
         .aggregate(
