@@ -82,6 +82,10 @@ impl Flushing {
                 tell(now, &Err(self.work.replica.not_here()));
                 continue;
             }
+            if self.told.is_none() {
+                // It has just begun to lead: until the other thread has read the newest rows, `latest` reads all.
+                let _ = after_flush.try_send(Ask::Look);
+            }
             self.tell_what_is_new();
             let seal = self.must_seal(&now);
             let done = self.work.flush(seal, &mut self.unapplied);
