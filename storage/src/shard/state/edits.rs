@@ -238,7 +238,8 @@ impl State {
             }
         }
         (self.file_bytes, self.file_rows) = (0, 0);
-        self.unsure = files.iter().map(|file| file.table).filter(|table| !self.too_large.contains(table)).map(|table| (table, 0)).collect();
+        self.unsure =
+            files.iter().map(|file| file.table).filter(|table| !self.too_large.contains_key(table)).map(|table| (table, 0)).collect();
         self.last_rows = LastRows::default();
         self.expected = None;
         self.add_live(files);

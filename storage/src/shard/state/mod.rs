@@ -120,8 +120,9 @@ pub(super) struct State {
     last_rows: LastRows,
     /// Tables with files whose newest rows are to be read, and how often that came too late.
     unsure: BTreeMap<TableId, u32>,
-    /// Tables whose newest rows take too much memory, too many rows to find, or longer than it is from one flush to the next.
-    too_large: BTreeSet<TableId>,
+    /// Tables whose newest rows take too much memory, too many rows to find, or longer than it is from one flush to the next; and their
+    /// flushes since.
+    too_large: BTreeMap<TableId, u64>,
     expected: Option<ExpectedFlush>,
     leaving: Leaving,
     /// Files that nothing named when the shard was opened; an edit in the log that is being replayed may still do.
@@ -167,7 +168,7 @@ impl State {
             retries: Retries::decode(&manifest.retries)?,
             last_rows: LastRows::default(),
             unsure: BTreeMap::new(),
-            too_large: BTreeSet::new(),
+            too_large: BTreeMap::new(),
             expected: None,
             leaving: Leaving::default(),
             orphans,

@@ -5,6 +5,8 @@ use super::*;
 /// So often the newest rows of a table are read in vain because files changed meanwhile: a busy shard would read large tables
 /// without end.
 pub(super) const MAX_LATE: u32 = 3;
+/// Flushes of a table after which it is tried again when it was given up; then after twice as many each time.
+const AGAIN_AFTER: u64 = 8;
 
 /// What a flush of this process has worked out for when its edit is applied.
 pub(super) struct ExpectedFlush {
@@ -36,7 +38,7 @@ impl State {
     ) {
         let flushed = view.flushed;
         let Some(rows) = rows else {
-            self.too_large.insert(table);
+            self.give_up(table);
             return;
         };
         let dropped = self.manifest.dropped.get(&table.0).is_some_and(|&at| flushed.is_none_or(|flushed| at > flushed.0));
@@ -50,7 +52,7 @@ impl State {
             self.unsure.insert(table, late + 1);
         } else {
             self.unsure.remove(&table);
-            self.too_large.insert(table);
+            self.give_up(table);
         }
     }
 
@@ -76,7 +78,7 @@ impl State {
                 Some((rows, max_bytes)) => self.keep_last_rows(table, rows, max_bytes),
                 None => {
                     self.last_rows.remove(table);
-                    if !dropped && !self.too_large.contains(&table) {
+                    if !dropped && self.may_recall_after_flush(table) {
                         // How often they were read too late still counts.
                         self.unsure.entry(table).or_insert(0);
                     }
@@ -85,11 +87,25 @@ impl State {
         }
     }
 
+    fn give_up(&mut self, table: TableId) {
+        self.too_large.entry(table).or_insert_with(|| {
+            tracing::info!(%table, "latest() reads this table's files for now: its newest rows take too long to find, or more than last_rows_bytes");
+            0
+        });
+    }
+
+    /// Counts a flush of the table. Its rows may have been large, or the shard busy, for a while only.
+    fn may_recall_after_flush(&mut self, table: TableId) -> bool {
+        let Some(flushes) = self.too_large.get_mut(&table) else { return true };
+        *flushes += 1;
+        *flushes >= AGAIN_AFTER && flushes.is_power_of_two()
+    }
+
     /// These tables are being dropped. Where that frees memory, those that found none are tried again.
     pub(super) fn make_room_of(&mut self, dropped: &[TableId]) {
-        self.too_large.retain(|table| !dropped.contains(table));
+        self.too_large.retain(|table, _| !dropped.contains(table));
         if dropped.iter().any(|&table| self.last_rows.get(table).is_some()) {
-            self.unsure.extend(std::mem::take(&mut self.too_large).into_iter().map(|table| (table, 0)));
+            self.unsure.extend(std::mem::take(&mut self.too_large).into_keys().map(|table| (table, 0)));
         }
     }
 
@@ -98,8 +114,9 @@ impl State {
         self.last_rows.remove(table);
         if self.last_rows.bytes() + rows.bytes() <= max_bytes {
             self.last_rows.insert(table, rows);
+            self.too_large.remove(&table);
         } else {
-            self.too_large.insert(table);
+            self.give_up(table);
         }
     }
 }

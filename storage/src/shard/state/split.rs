@@ -32,7 +32,7 @@ impl State {
         // Newest rows that are at hand may be other shards'.
         self.last_rows = LastRows::default();
         self.expected = None;
-        self.unsure = self.live.keys().filter(|table| !self.too_large.contains(table)).map(|&table| (table, 0)).collect();
+        self.unsure = self.live.keys().filter(|table| !self.too_large.contains_key(table)).map(|&table| (table, 0)).collect();
     }
 
     /// The manifest reaches the split, and keeps what the new shard begins with: the state as of there.

@@ -124,6 +124,11 @@ fn a_table_whose_newest_rows_are_always_read_too_late_is_asked_from_its_files() 
         write_and_flush(&mut state);
     }
     assert!(state.take_unsure().is_empty());
+    let tried_again = (2..=40).filter(|_| {
+        write_and_flush(&mut state);
+        !state.take_unsure().is_empty()
+    });
+    assert_eq!(tried_again.collect::<Vec<_>>(), [8, 16, 32]);
 }
 
 #[test]
