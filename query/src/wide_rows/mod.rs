@@ -9,13 +9,14 @@
 //! | file | answers |
 //! |---|---|
 //! | `watched` | how the rows between two steps are looked at |
-//! | `joins`, `groups`, `sorts`, `windows` | what they are looked at for, by the step that gets them |
+//! | `dealt`, `joins`, `groups`, `sorts`, `windows` | what they are looked at for, by the step that gets them |
 //! | `texts` | where texts wait while a window does not need them |
 //! | `calls` | what many expressions may take of one batch together |
 //! | `bytes`, `trim` | what rows take, and how they take no more than that |
 
 mod bytes;
 pub(crate) mod calls;
+mod dealt;
 mod groups;
 mod joins;
 mod sorts;
@@ -63,7 +64,7 @@ pub(crate) fn bounded(plan: Arc<dyn ExecutionPlan>, batch_rows: usize, pool: &Ar
         step.apply_expressions(&mut |expression| constants_fit(expression, batch_rows))?;
         // One of them at most finds its kind of step.
         let bounded = sorts::bounded(groups::bounded(joins::bounded(step.clone())?)?)?;
-        let bounded = windows::bounded(bounded, pool)?;
+        let bounded = windows::bounded(dealt::bounded(bounded)?, pool)?;
         // The steps above one that is the same need not be made anew.
         let is_changed = !Arc::ptr_eq(&bounded, &step);
         Ok(Transformed::new_transformed(bounded, is_changed))
