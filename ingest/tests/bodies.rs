@@ -235,3 +235,14 @@ async fn a_question_over_its_limit_is_told_that_the_limit_is_fixed() {
         assert_eq!((answer.status, answer.error()["message"].as_str()), (413, Some(sentence)));
     }
 }
+
+#[tokio::test]
+async fn a_body_that_stores_nothing_lets_the_other_tasks_of_its_thread_run() {
+    let node = Node::start().await;
+    assert_eq!(post(&node, &[], LINE).await.status, 204);
+    for (line, refused_lines) in [("x\n", 20_000), ("#\n", 0)] {
+        let other = tokio::spawn(async {});
+        let written = node.write_at_once("db=d", &line.repeat(20_000)).await.expect("an answer");
+        assert_eq!((written.stored, written.refused_lines, other.is_finished()), (false, refused_lines, true));
+    }
+}

@@ -56,6 +56,10 @@ pub struct Written {
 /// Bodies larger than this are parsed beside the connections' threads.
 const LARGE_BODY_BYTES: usize = 4 << 20;
 
+/// How long a body waits that has stored nothing, and so may not have waited at all: its connection may have the next at hand, and
+/// keep the thread from all other sockets. To yield is not enough: hyper wakes its own task, and a busy runtime seldom looks at sockets.
+const PAUSE: Duration = Duration::from_millis(1);
+
 /// Times that new columns are asked for: should others keep changing the same tables meanwhile, the request gives up.
 const AGREEMENTS: usize = 4;
 
@@ -91,7 +95,13 @@ impl Ingest {
                 Written { arrived, lines: taken.rows.len() as u64, refused_lines: 0, refused: Vec::new(), stored: true }
             }
             // Boxed: every small write would hold its room.
-            bundled => Box::pin(self.write_alone(request, &body, key, arrived, bundled, admitted)).await?,
+            bundled => {
+                let written = Box::pin(self.write_alone(request, &body, key, arrived, bundled, admitted)).await;
+                if !written.as_ref().is_ok_and(|written| written.stored) {
+                    tokio::time::sleep(PAUSE).await;
+                }
+                written?
+            }
         };
         self.metrics.observe(started.elapsed());
         Ok(written)
