@@ -2,7 +2,7 @@
 
 mod program;
 
-use std::io::{Read, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::sync::Arc;
 use std::time::Duration;
@@ -347,6 +347,32 @@ fn a_token_that_is_revoked_before_its_body_comes_does_nothing_any_more() {
     let tables = of_another.finish();
     assert!(tables.starts_with("HTTP/1.1 200") && !tables.contains("late"), "{tables}");
     assert!(!token(&node, &["list", "--token", ROOT]).done().contains("heir"));
+}
+
+#[test]
+fn a_connection_that_repeats_its_write_is_asked_for_its_token_each_time() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let node = RunningNode::start(dir.path(), &[]);
+    let connect = || BufReader::new(TcpStream::connect(node.url.trim_start_matches("http://")).expect("a connection"));
+    let status = |client: &mut BufReader<TcpStream>, secret: &str| {
+        let request =
+            format!("POST /write?db=home HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {secret}\r\nContent-Length: 5\r\n\r\nm v=1");
+        client.get_mut().write_all(request.as_bytes()).expect("it is sent");
+        let head: Vec<String> = client.lines().map(|line| line.expect("an answer")).take_while(|line| !line.is_empty()).collect();
+        head[0][9..12].to_owned()
+    };
+    let mut early = connect();
+    assert_eq!([status(&mut early, "none"), status(&mut early, "none")], ["204"; 2]);
+    let root = token(&node, &["create", "root", "--can", "admin"]).done().trim().to_owned();
+    assert_eq!(status(&mut early, "none"), "401");
+
+    let [writer, reader] =
+        ["write", "read"].map(|can| token(&node, &["create", can, "--can", can, "--token", &root]).done().trim().to_owned());
+    let (mut revoked, mut changing) = (connect(), connect());
+    assert_eq!([status(&mut changing, &writer), status(&mut changing, &reader)], ["204", "403"]);
+    assert_eq!([status(&mut revoked, &writer), status(&mut revoked, &writer)], ["204"; 2]);
+    token(&node, &["revoke", "write", "--token", &root]).done();
+    assert_eq!(status(&mut revoked, &writer), "401");
 }
 
 #[test]

@@ -72,7 +72,8 @@ where
     let announced = announced(body, limit)?;
     match encoding {
         Encoding::Identity => plain(body, announced, limit, admitted).await,
-        Encoding::Gzip => inflated(body, limit, admitted).await,
+        // Boxed: every plain body would hold its room.
+        Encoding::Gzip => Box::pin(inflated(body, limit, admitted)).await,
     }
 }
 

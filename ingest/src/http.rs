@@ -2,7 +2,8 @@
 //!
 //! Nothing but translation: a request becomes a call of [`Ingest::write`], its result a status and a body
 //! ([`crate::answer`] has the words). 204 is answered only for points that are durable and visible; 503 always carries
-//! `Retry-After`. [`write`] takes any body, so that the accept loop can call it without a router in between.
+//! `Retry-After`. [`write`] takes any body, so that the accept loop can call it without a router in between;
+//! a [`WriteHead`] spares it reading the same head again and again.
 //!
 //! Who sends a request is known already: the listener hands an [`Access`] on, among the request's extensions where a router is in
 //! between, and what it allows is checked here, where the database is known. Where a router finds none, the request comes from this
@@ -13,7 +14,6 @@
 use std::error::Error as StdError;
 use std::num::NonZeroU64;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use axum::Router;
@@ -24,7 +24,7 @@ use axum::routing::{get, post};
 use bytes::Bytes;
 use cluster::{Access, Permission};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Version, header};
-use http_body_util::BodyExt;
+use http_body_util::{BodyExt, Full};
 use hyper::body::Body as HttpBody;
 use model::ErrorKind;
 use serde_json::{Value, json};
@@ -106,25 +106,84 @@ where
         return refuse(asked.dialect, &Error::NoLength);
     }
     let mut started = false;
-    match answer_write(ingest, &asked, &head.headers, &mut body, &mut started, id).await {
-        Ok(response) => response,
-        Err(error) => {
-            if !body.is_end_stream() {
-                discard(body, &head.headers, started);
-            }
-            if error.is_overload() {
-                ingest.metrics.overloaded.inc();
-            }
-            refuse(asked.dialect, &error)
+    let begun = head.extensions.get().copied().map_or_else(|| Begun::now(ingest), Ok);
+    let answered = match begun.and_then(|_| Sending::of(&head.headers)) {
+        Ok(sending) => answer_write(ingest, &asked, &sending, &mut body, &mut started, id).await,
+        Err(error) => Err(error),
+    };
+    answered.unwrap_or_else(|error| {
+        if !body.is_end_stream() {
+            discard(body, &head.headers, started);
         }
+        not_written(ingest, asked.dialect, &error, id)
+    })
+}
+
+/// Proof that a write's head has come before the node began to drain: it is carried out. [`write`] looks for it among the extensions.
+#[derive(Clone, Copy, Debug)]
+pub struct Begun(());
+
+impl Begun {
+    /// For a head that comes now; an error once the node drains.
+    pub fn now(ingest: &Ingest) -> Result<Begun, Error> {
+        ingest.takes_writes().map(Begun)
     }
+}
+
+/// What the head of a write says, read once for all requests that have it.
+#[derive(Debug)]
+pub struct WriteHead {
+    asked: WriteRequest<'static>,
+    sending: Sending,
+}
+
+impl WriteHead {
+    /// `None` where the request is no write, or is refused whatever its body: [`write`] tells why.
+    pub fn of<B>(request: &http::Request<B>) -> Option<WriteHead> {
+        let uri = Some(request.uri()).filter(|uri| is_write(request.method(), uri.path()))?;
+        let asked = WriteRequest::read(uri.path(), uri.query().unwrap_or_default())?.ok()?;
+        let asked = WriteRequest { database: asked.database.into_owned().into(), ..asked };
+        Some(WriteHead { asked, sending: Sending::of(request.headers()).ok()? })
+    }
+
+    /// Answers as [`write`] does a request with this head and this body.
+    pub async fn write(&self, ingest: &Arc<Ingest>, _: Begun, body: Bytes, access: &Access, id: RequestId) -> Response {
+        let answer = async {
+            access.check(Permission::Write, Some(&self.asked.database))?;
+            answer_write(ingest, &self.asked, &self.sending, &mut Full::new(body), &mut true, id).await
+        };
+        answer.await.unwrap_or_else(|error| not_written(ingest, self.asked.dialect, &error, id))
+    }
+}
+
+/// How a body is sent, by its headers.
+#[derive(Debug)]
+struct Sending {
+    encoding: Encoding,
+    /// Its `Idempotency-Key`.
+    key: Option<String>,
+}
+
+impl Sending {
+    fn of(headers: &HeaderMap) -> Result<Sending, Error> {
+        refuse_other_types(headers)?;
+        let encoding = Encoding::named(text_of(headers, &header::CONTENT_ENCODING))?;
+        Ok(Sending { encoding, key: key_of(headers)?.map(str::to_owned) })
+    }
+}
+
+fn not_written(ingest: &Ingest, dialect: Dialect, error: &Error, id: RequestId) -> Response {
+    if error.is_overload() {
+        ingest.metrics.overloaded.inc();
+    }
+    refusal("a write", dialect, error, id)
 }
 
 /// `started` tells, when it fails, whether any of the body was asked for.
 async fn answer_write<B>(
     ingest: &Arc<Ingest>,
     asked: &WriteRequest<'_>,
-    headers: &HeaderMap,
+    sending: &Sending,
     body: &mut B,
     started: &mut bool,
     id: RequestId,
@@ -133,24 +192,18 @@ where
     B: HttpBody<Data = Bytes> + Unpin,
     B::Error: Into<Box<dyn StdError + Send + Sync>>,
 {
-    if ingest.draining.load(Relaxed) {
-        return Err(Error::ShuttingDown);
-    }
-    refuse_other_types(headers)?;
-    let encoding = Encoding::named(text_of(headers, &header::CONTENT_ENCODING))?;
-    let key = key_of(headers)?;
     // Its size first: an overload passes, a body that is too large stays so.
     let announced = body::announced(body, ingest.options.max_body_bytes)?;
     let mut admitted = ingest.admission.admit(announced.unwrap_or(0))?;
     *started = true;
-    let text = body::read(body, encoding, ingest.options.max_body_bytes, &mut admitted).await?;
+    let text = body::read(body, sending.encoding, ingest.options.max_body_bytes, &mut admitted).await?;
     if text.is_empty() && matches!(asked.dialect, Dialect::InfluxV2 | Dialect::InfluxV3) {
         // As InfluxDB 2 and 3 do; InfluxDB 1 and QuestDB find nothing wrong with nothing.
         return Err(Error::EmptyBody);
     }
     refuse_foreign(&text)?;
     ingest.metrics.bytes.inc_by(text.len() as u64);
-    let written = ingest.write(asked, text, key, &mut admitted).await?;
+    let written = ingest.write(asked, text, sending.key.as_deref(), &mut admitted).await?;
     ingest.metrics.lines.inc_by(written.lines);
     if written.refused_lines == 0 {
         return Ok(StatusCode::NO_CONTENT.into_response());
@@ -364,8 +417,8 @@ async fn ready(State(ingest): State<Arc<Ingest>>, request: Request) -> Response 
 /// Why this node is not ready, if it is not. One that clients are sent to goes on with the shards that it has; one that is there
 /// for its replicas only says that it lacks one, so that no other is stopped meanwhile.
 fn not_ready(ingest: &Ingest) -> Option<Error> {
-    if ingest.draining.load(Relaxed) {
-        return Some(Error::ShuttingDown);
+    if let Err(error) = ingest.takes_writes() {
+        return Some(error);
     }
     let roles = ingest.cluster.this_node().roles;
     if roles.ingest || roles.query {

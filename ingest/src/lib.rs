@@ -81,7 +81,7 @@ pub struct Ingest {
     pub(crate) metrics: Metrics,
     request_ids: RequestIds,
     pub(crate) next_sequence: AtomicU64,
-    pub(crate) draining: AtomicBool,
+    draining: AtomicBool,
     pub(crate) started: Instant,
     /// The same moment as the time of day.
     pub(crate) started_at: Timestamp,
@@ -127,6 +127,16 @@ impl Ingest {
     /// Takes no more writes: `/ready` and new writes are answered 503 from here on, those under way are finished.
     pub fn drain(&self) {
         self.draining.store(true, Relaxed);
+    }
+
+    /// An error once the node drains.
+    pub(crate) fn takes_writes(&self) -> Result<(), Error> {
+        if self.draining.load(Relaxed) { Err(Error::ShuttingDown) } else { Ok(()) }
+    }
+
+    /// The time of day, as points get it that bring none.
+    pub fn now(&self) -> Timestamp {
+        (self.options.clock)()
     }
 
     /// Figures for `/metrics`.

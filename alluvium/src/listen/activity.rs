@@ -45,6 +45,8 @@ pub(super) struct Activity {
     watched: AtomicBool,
     /// That client has closed its half of the connection.
     left: SetOnce<()>,
+    /// The answer that is under way is its last.
+    closing: AtomicBool,
     /// The node stops, and no longer waits for answers.
     out_of_time: SetOnce<()>,
 }
@@ -78,6 +80,7 @@ impl Activity {
             held: AtomicBool::new(false),
             watched: AtomicBool::new(false),
             left: SetOnce::new(),
+            closing: AtomicBool::new(false),
             out_of_time: SetOnce::new(),
         }
     }
@@ -120,6 +123,21 @@ impl Activity {
     /// Whether only the end of the connection tells the client that it has all of the answer.
     pub(super) fn is_endless(&self) -> bool {
         self.endless.load(Relaxed)
+    }
+
+    /// Has the connection end with the answer that is under way, or at once. Nobody is woken: its own task says so, and looks again.
+    pub(super) fn close(&self) {
+        self.closing.store(true, Relaxed);
+    }
+
+    /// Whether it was told to [`close`](Activity::close).
+    pub(super) fn is_closing(&self) -> bool {
+        self.closing.load(Relaxed)
+    }
+
+    /// Returns once it is; for the connection's own task.
+    pub(super) async fn closing(&self) {
+        poll_fn(|_| if self.is_closing() { Poll::Ready(()) } else { Poll::Pending }).await;
     }
 
     /// Tells every request without an answer that there is no more time.

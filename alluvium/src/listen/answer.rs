@@ -1,8 +1,7 @@
 //! One request, from its head to its answer.
 //!
-//! Who may come in is asked here and nowhere else, before anything else: `gate.rs` and `routes.rs` say what. Writes go straight to
-//! [`ingest`], as devices send tens of thousands of small ones a second; all else goes through the router. Every answer gets the headers
-//! that clients of InfluxDB look for.
+//! Who may come in is asked before anything else: `gate.rs` and `routes.rs` say what. Whom `plain/` does not let in is turned away here.
+//! Writes go straight to [`ingest`]; all else goes through the router. Every answer gets the headers that clients of InfluxDB look for.
 
 use std::pin::pin;
 
@@ -11,6 +10,7 @@ use cluster::{Access, trace};
 use http::{HeaderValue, Method, Request, Response, StatusCode, Version, header};
 use hyper::body::{Body as _, Incoming};
 use ingest::RequestId;
+use tokio::time::Instant;
 use tower::ServiceExt;
 use tracing::field::Empty;
 use tracing::{Instrument, Span};
@@ -36,10 +36,10 @@ impl Doors {
         let is_old = request.version() == Version::HTTP_10;
         let is_write = ingest::http::is_write(request.method(), uri.path());
         let route = routes::find(uri.path());
-        let mut counted = self.metrics.begin(route, under_way.clone());
+        let mut counted = self.metrics.begin(route, under_way.clone(), Instant::now());
         let id = self.ingest.next_request_id();
         let (span, traced) = span(&request, is_write, id);
-        let is_sampled = request.headers().get(trace::TRACEPARENT).is_some_and(trace::is_sampled);
+        let is_sampled = is_sampled(&request);
         // `select!` moves what it is given, and this is thousands of bytes.
         let mut carrying_out =
             pin!(trace::within(traced, self.carry_out(request, route, pace, beyond, under_way, id)).instrument(span.clone()));
@@ -66,11 +66,7 @@ impl Doors {
         }
         let status = response.status().as_u16();
         counted.answered(status);
-        // A span is in the log only with what is told inside of it.
-        span.in_scope(|| match is_sampled {
-            true => tracing::info!(status, "answered"),
-            false => tracing::debug!(status, "answered"),
-        });
+        tell_answered(&span, is_sampled, status);
         response.map(|body| Counted::new(body, counted))
     }
 
@@ -140,7 +136,7 @@ const LEFT: &str = "the client has closed its half of the connection, as one tha
 /// The request's span, and the `traceparent` that goes along with its work: of its client's trace, or of one that begins here.
 ///
 /// Small writes are too many for a span each at the usual level, and go in bundles; but for those that their client traces.
-fn span(request: &Request<Incoming>, is_write: bool, id: RequestId) -> (Span, Option<HeaderValue>) {
+pub(super) fn span<B>(request: &Request<B>, is_write: bool, id: RequestId) -> (Span, Option<HeaderValue>) {
     let (method, path) = (request.method(), request.uri().path());
     let given = request.headers().get(trace::TRACEPARENT).filter(|given| trace::number(given).is_some());
     let is_one_of_many = is_write && given.is_none();
@@ -154,4 +150,17 @@ fn span(request: &Request<Incoming>, is_write: bool, id: RequestId) -> (Span, Op
         span.record("trace_id", trace::number(traced));
     }
     (span, traced.filter(|_| !is_one_of_many))
+}
+
+/// Whether its client wants the request's trace recorded.
+pub(super) fn is_sampled<B>(request: &Request<B>) -> bool {
+    request.headers().get(trace::TRACEPARENT).is_some_and(trace::is_sampled)
+}
+
+/// A span is in the log only with what is told inside of it.
+pub(super) fn tell_answered(span: &Span, is_sampled: bool, status: u16) {
+    span.in_scope(|| match is_sampled {
+        true => tracing::info!(status, "answered"),
+        false => tracing::debug!(status, "answered"),
+    });
 }

@@ -18,7 +18,7 @@ use super::activity::{HALF_CLOSED, Offer, UnderWay};
 use super::gate::{Gate, Pass};
 use super::metrics::InFlight;
 
-type BoxError = Box<dyn std::error::Error + Send + Sync>;
+pub(super) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// How quickly a body must come.
 #[derive(Clone, Copy, Debug)]

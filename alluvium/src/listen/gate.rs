@@ -93,11 +93,11 @@ impl Gate {
         Ok(access)
     }
 
-    /// Why a request that was let in would not be now, if so.
-    pub(super) fn admit_again(&self, pass: &Pass) -> Result<(), Refusal> {
+    /// What the sender of a request that was let in may do by now, or why it would not be let in any more.
+    pub(super) fn admit_again(&self, pass: &Pass) -> Result<Access, Refusal> {
         match pass {
-            Pass::Open => self.is_open().then_some(()).ok_or(Refusal::NoToken),
-            Pass::Token(hash) => self.find(hash).map(drop).ok_or(Refusal::UnknownToken),
+            Pass::Open => self.is_open().then_some(Access::Everything).ok_or(Refusal::NoToken),
+            Pass::Token(hash) => self.find(hash).map(Access::Token).ok_or(Refusal::UnknownToken),
         }
     }
 

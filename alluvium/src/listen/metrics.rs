@@ -95,10 +95,10 @@ impl Metrics {
         Open(self.clone())
     }
 
-    /// Counts a request from now until the result is dropped; `route` is its place among the [`ROUTES`].
-    pub(super) fn begin(&self, route: Option<usize>, under_way: UnderWay) -> InFlight {
+    /// Counts a request from `started` until the result is dropped; `route` is its place among the [`ROUTES`].
+    pub(super) fn begin(&self, route: Option<usize>, under_way: UnderWay, started: Instant) -> InFlight {
         let route = route.unwrap_or(ROUTES.len());
-        InFlight { metrics: self.clone(), under_way, route, code: 0, started: Instant::now() }
+        InFlight { metrics: self.clone(), under_way, route, code: 0, started }
     }
 }
 

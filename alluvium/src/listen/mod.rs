@@ -5,6 +5,8 @@
 //! sockets without using them holds few and not for long. Beyond the cap a connection lasts for seconds, and only probes are answered
 //! there: a node whose clients are many is not taken for a dead one.
 //!
+//! Small writes are answered by `plain/` until a connection brings anything else; from there on hyper has it.
+//!
 //! Every request whose head has come gets an answer, also one that is still open when the node has no more time to stop. An answer that
 //! breaks off ends with a reset: no client takes it for a whole one.
 
@@ -16,12 +18,14 @@ mod handshakes;
 mod hosts;
 mod metrics;
 pub mod peers;
+mod plain;
 mod refuse;
 pub mod routes;
 mod socket;
 mod spares;
 pub(crate) mod threads;
 
+use std::borrow::Cow;
 use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
@@ -33,17 +37,18 @@ use axum::Router;
 use http::Request;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioTimer};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use ingest::Ingest;
 use ingest::admission::Admission;
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 
 use self::activity::{Activity, LAST_HEAD, Verdict};
-use self::body::Pace;
+use self::body::{BoxError, Pace};
 pub use self::gate::{Gate, Refusal};
 use self::handshakes::Handshakes;
 pub use self::hosts::Hosts;
@@ -242,35 +247,27 @@ impl Connection {
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let _open = self.doors.metrics.opened();
-        let activity = self.activity.clone();
-        let answer = service_fn(|request| {
-            threads::note_request();
-            let (doors, under_way) = (self.doors.clone(), activity.began(request_is_http2(&request)));
-            let Limits { body_bytes: bytes, body_window: window, body: whole, .. } = self.limits;
-            let (pace, beyond) = (Pace { bytes, window, whole }, self.beyond);
-            async move { Ok::<_, Infallible>(doors.answer(request, pace, beyond, under_way).await) }
-        });
-        let mut served = pin!(self.builder.serve_connection(Timed::new(stream, tcp, activity.clone(), self.doors.clone()), answer));
+        let activity = &self.activity;
+        let mut served = pin!(self.answer_all(Timed::new(stream, tcp, activity.clone(), self.doors.clone())));
         let mut check = pin!(tokio::time::sleep_until(activity.next_check(&self.limits)));
         // Made once: the loop turns twice a request.
         let mut closed = self.closed.clone();
         let mut told = pin!(told_to_stop(&mut closed));
         let mut end = None;
-        let mut closing = false;
         loop {
             tokio::select! {
                 biased;
+                // First: a client that always has another request leaves nothing of this task's turn to what comes behind `served`.
+                at = told.as_mut(), if end.is_none() => {
+                    end = Some(at);
+                    activity.close();
+                    check.as_mut().reset(at.min(Instant::now() + LAST_HEAD));
+                }
                 done = served.as_mut() => {
                     if let Err(error) = done {
                         tracing::debug!(%peer, %error, "a connection ended badly");
                     }
                     break;
-                }
-                at = told.as_mut(), if end.is_none() => {
-                    end = Some(at);
-                    closing = true;
-                    served.as_mut().graceful_shutdown();
-                    check.as_mut().reset(at.min(Instant::now() + LAST_HEAD));
                 }
                 () = check.as_mut() => {
                     let now = Instant::now();
@@ -285,9 +282,8 @@ impl Connection {
                             activity.run_out_of_time();
                             check.as_mut().reset(now + LAST_WORDS);
                         }
-                        Verdict::Idle if !closing => {
-                            closing = true;
-                            served.as_mut().graceful_shutdown();
+                        Verdict::Idle if !activity.is_closing() => {
+                            activity.close();
                             check.as_mut().reset(now + self.limits.head);
                         }
                         Verdict::Idle => break,
@@ -299,6 +295,42 @@ impl Connection {
                 }
             }
         }
+    }
+
+    /// Answers plain writes by itself, and leaves the connection to hyper with the first request that is none.
+    async fn answer_all<S>(&self, mut socket: Timed<S>) -> Result<(), BoxError>
+    where
+        S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    {
+        let (mut builder, begun) = (Cow::Borrowed(&*self.builder), Mutex::new(None));
+        if self.beyond.is_none() {
+            let Some(rest) = plain::answer(&mut TokioIo::new(&mut socket), &self.doors, &self.activity).await? else { return Ok(()) };
+            socket.put_back(rest.bytes);
+            *begun.lock() = rest.begun;
+            if !rest.is_first {
+                // HTTP/2 begins with a connection, and not behind a request that a proxy has let through.
+                builder = Cow::Owned(builder.into_owned().http1_only());
+            }
+        }
+        let answer = service_fn(|mut request: Request<Incoming>| {
+            threads::note_request();
+            if let Some(begun) = begun.lock().take() {
+                request.extensions_mut().insert(begun);
+            }
+            let (doors, under_way) = (self.doors.clone(), self.activity.began(request_is_http2(&request)));
+            let Limits { body_bytes: bytes, body_window: window, body: whole, .. } = self.limits;
+            let (pace, beyond) = (Pace { bytes, window, whole }, self.beyond);
+            async move { Ok::<_, Infallible>(doors.answer(request, pace, beyond, under_way).await) }
+        });
+        // Boxed: the connections of devices never need its room.
+        let mut served = Box::pin(builder.serve_connection(socket, answer));
+        // hyper has its turn first: what was put back is a request under way before it is told to take no more.
+        tokio::select! {
+            biased;
+            done = served.as_mut() => return done,
+            () = self.activity.closing() => served.as_mut().graceful_shutdown(),
+        }
+        served.await
     }
 }
 

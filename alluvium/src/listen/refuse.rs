@@ -101,10 +101,19 @@ pub(super) fn name_answer<B>(response: &mut Response<B>, id: RequestId) {
     headers.insert(REQUEST_ID, id);
 }
 
+/// [`name_answer`] as lines of a head of HTTP/1.1.
+pub(super) fn write_names(id: RequestId, head: &mut Vec<u8>) {
+    const OURS: &str = concat!("x-influxdb-version: ", env!("CARGO_PKG_VERSION"), "\r\nx-influxdb-build: alluvium\r\n");
+    let id = id.as_str();
+    for piece in [OURS, "x-request-id: ", id, "\r\nrequest-id: ", id, "\r\n"] {
+        head.extend_from_slice(piece.as_bytes());
+    }
+}
+
 impl Doors {
     /// An answer that hyper gives by itself to what is no request, with what every refusal of ours has: names and a body.
-    pub(super) fn explained(&self, head: &str) -> String {
-        let (version, id) = (env!("CARGO_PKG_VERSION"), self.ingest.next_request_id());
+    pub(super) fn explained(&self, head: &str) -> Vec<u8> {
+        let id = self.ingest.next_request_id();
         let (line, rest) = head.split_once("\r\n").unwrap_or((head, ""));
         let (code, message) = match line.get(9..12) {
             Some("414") => ("uri too long", "path and parameters are too long: send a long statement as the body of a POST"),
@@ -115,10 +124,9 @@ impl Doors {
         let body = String::from_utf8_lossy(&body);
         let kept = rest.split("\r\n").filter(|line| !line.is_empty() && !line.to_ascii_lowercase().starts_with("content-length:"));
         let kept: String = kept.flat_map(|line| [line, "\r\n"]).collect();
-        format!(
-            "{line}\r\n{INFLUXDB_VERSION}: {version}\r\n{INFLUXDB_BUILD}: alluvium\r\n{X_REQUEST_ID}: {id}\r\n{REQUEST_ID}: {id}\r\n{kept}\
-             content-type: application/json\r\ncontent-length: {}\r\n\r\n{body}",
-            body.len()
-        )
+        let mut answer = format!("{line}\r\n").into_bytes();
+        write_names(id, &mut answer);
+        answer.extend(format!("{kept}content-type: application/json\r\ncontent-length: {}\r\n\r\n{body}", body.len()).into_bytes());
+        answer
     }
 }

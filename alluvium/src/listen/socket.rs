@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::FutureExt;
 use hyper::rt::{Read, ReadBufCursor, Write};
 use hyper_util::rt::TokioIo;
@@ -29,6 +30,8 @@ pub(super) struct Timed<S> {
     tcp: fn(&S) -> &TcpStream,
     activity: Arc<Activity>,
     doors: Arc<Doors>,
+    /// What was read and put back.
+    put_back: Bytes,
     /// What is written instead of such an answer, how much of it is written, and how many bytes it stands for.
     instead: Option<(Vec<u8>, usize, usize)>,
     /// Whether the system ends the connection with a reset where this process is killed.
@@ -57,7 +60,12 @@ impl<S> Timed<S> {
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Timed<S> {
     pub(super) fn new(stream: S, tcp: fn(&S) -> &TcpStream, activity: Arc<Activity>, doors: Arc<Doors>) -> Timed<S> {
-        Timed { socket: TokioIo::new(stream), tcp, activity, doors, instead: None, resets: false, lingers: None }
+        Timed { socket: TokioIo::new(stream), tcp, activity, doors, put_back: Bytes::new(), instead: None, resets: false, lingers: None }
+    }
+
+    /// Has the next reads begin with what was read last.
+    pub(super) fn put_back(&mut self, bytes: Bytes) {
+        self.put_back = bytes;
     }
 
     /// Notes when the client closes its half of the connection, which wakes the task. hyper does not read while it waits for an answer.
@@ -117,7 +125,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Timed<S> {
             && is_hypers_own(bytes)
             && let Ok(head) = std::str::from_utf8(bytes)
         {
-            self.instead = Some((self.doors.explained(head).into_bytes(), 0, bytes.len()));
+            self.instead = Some((self.doors.explained(head), 0, bytes.len()));
         }
     }
 
@@ -158,8 +166,17 @@ fn is_hypers_own(bytes: &[u8]) -> bool {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Read for Timed<S> {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: ReadBufCursor<'_>) -> Poll<io::Result<()>> {
-        let read = Pin::new(&mut self.socket).poll_read(cx, buffer);
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, mut buffer: ReadBufCursor<'_>) -> Poll<io::Result<()>> {
+        let read = if self.put_back.is_empty() {
+            Pin::new(&mut self.socket).poll_read(cx, buffer)
+        } else {
+            let mut some = std::mem::take(&mut self.put_back);
+            if some.len() > buffer.remaining() {
+                self.put_back = some.split_off(buffer.remaining());
+            }
+            buffer.put_slice(&some);
+            Poll::Ready(Ok(()))
+        };
         if matches!(read, Poll::Ready(Ok(()))) {
             self.activity.received();
         }

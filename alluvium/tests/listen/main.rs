@@ -3,6 +3,7 @@
 mod answers;
 mod bodies;
 mod patience;
+mod plain;
 mod stopping;
 
 use std::convert::Infallible;
@@ -39,6 +40,7 @@ const PATIENCE: Duration = Duration::from_secs(20);
 
 struct Server {
     address: String,
+    ingest: Arc<Ingest>,
     close: watch::Sender<Option<Instant>>,
     ended: JoinHandle<()>,
     /// Lets `/sql` answer.
@@ -85,9 +87,9 @@ impl Server {
         let (close, closed) = watch::channel(None);
         let gate = Gate::new(cluster, Vec::new(), Hosts::new(["node.example"]), true);
         let admission = Admission::new(1 << 20);
-        let doors = Doors { ingest, router, admission, gate: gate.into(), tls, metrics: listen::Metrics::default() };
+        let doors = Doors { ingest: ingest.clone(), router, admission, gate: gate.into(), tls, metrics: listen::Metrics::default() };
         let ended = tokio::spawn(listen::serve(listener, doors, limits, closed));
-        Server { address, close, ended, go, events, _dir: dir }
+        Server { address, ingest, close, ended, go, events, _dir: dir }
     }
 
     async fn connect(&self) -> TcpStream {
