@@ -31,8 +31,9 @@ const SMALL_BODY_BYTES: usize = 16 << 10;
 const BUNDLE_BYTES: usize = 128 << 10;
 /// Bodies with which it is full, likewise.
 const BUNDLE_BODIES: usize = 256;
-/// Times that all tasks which are ready get their turn before a bundle goes: see `TURNS` of a shard's queue.
-const TURNS: usize = 2;
+/// Times that all tasks which are ready get their turn before a bundle goes: see `TURNS` of a shard's queue. More than there: a
+/// body that joins here is spared a parse and parts of its own too.
+const TURNS: usize = 4;
 
 /// The bundle of each database that bodies may still join.
 #[derive(Default)]
