@@ -56,8 +56,9 @@ pub struct Written {
 /// Bodies larger than this are parsed beside the connections' threads.
 const LARGE_BODY_BYTES: usize = 4 << 20;
 
-/// How long a body waits that has stored nothing, and so may not have waited at all: its connection may have the next at hand, and
-/// keep the thread from all other sockets. To yield is not enough: hyper wakes its own task, and a busy runtime seldom looks at sockets.
+/// How long a body waits that was parsed and has stored nothing. It may not have waited at all, and its connection have the next at hand:
+/// that would keep the thread from all other sockets. To yield is not enough: hyper wakes its own task, and a busy runtime seldom looks
+/// at sockets.
 const PAUSE: Duration = Duration::from_millis(1);
 
 /// Times that new columns are asked for: should others keep changing the same tables meanwhile, the request gives up.

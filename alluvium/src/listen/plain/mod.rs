@@ -3,7 +3,7 @@
 //! What a head means is found out once a connection, and a request that repeats it costs a comparison (`template.rs`); the gate is asked for
 //! each all the same. Its answer is the one that it would get through hyper, from the same code of [`ingest`].
 //!
-//! It refuses nothing by itself and keeps no pace. With the first surprise (another kind of request, a head in pieces, a body that is large or
+//! It refuses no head by itself and keeps no pace. With the first surprise (another kind of request, a head in pieces, a body that is large or
 //! late, a sender who is not let in, a node that drains) hyper gets all bytes that have no answer, and keeps the connection.
 //! See `docs/decisions/0019`.
 
@@ -32,7 +32,7 @@ use super::gate::Pass;
 use super::refuse::{dialect_of, said, write_names};
 use super::{Doors, routes, threads};
 
-/// Room for what one read brings, and all that a connection keeps between two requests.
+/// Room for what one read brings; that of a larger request or answer is not kept.
 const READ_BYTES: usize = 8 << 10;
 /// How long a body may come after its head: many clients send them apart, and Nagle's algorithm holds it back for 40 ms.
 const BODY_WAIT: Duration = Duration::from_millis(50);
