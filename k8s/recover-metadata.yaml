@@ -1,5 +1,6 @@
-# Runs one command on the disk of a storage node that does not start any more, where no other node is left to be asked (README.md, "What
-# happens when"). Before it is applied: the image under your name for it, and the claim of the node that is left.
+# Runs one command on the disk of a storage node that no longer starts, when no other node is left
+# to recover from (see README.md, "What happens when"). Before applying it, set your image name and
+# the volume claim of the surviving node.
 apiVersion: v1
 kind: Pod
 metadata:

@@ -1,4 +1,4 @@
-# What every way of running alluvium needs. Not meant to be applied by itself: choose one of ../overlays.
+# Resources shared by all deployments. Do not apply this directly; choose one of ../overlays.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:

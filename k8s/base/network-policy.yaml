@@ -1,4 +1,4 @@
-# Port 2558 is everybody's (behind its tokens), 2559 is for alluvium's own pods only.
+# Port 2558 is open to all clients (protected by tokens). Port 2559 is open only to alluvium pods.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

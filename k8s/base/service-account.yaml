@@ -1,4 +1,5 @@
-# alluvium never speaks to the Kubernetes API: nodes find each other by name, so no token is mounted.
+# No token is mounted: alluvium never calls the Kubernetes API, and nodes find each other by DNS
+# name.
 apiVersion: v1
 kind: ServiceAccount
 metadata:

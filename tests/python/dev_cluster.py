@@ -1,6 +1,6 @@
-"""`alluvium cluster dev` on a folder: three of each kind of node as processes of this machine.
+"""Wrapper for `alluvium cluster dev`, which runs three local processes of each node role.
 
-For tests (`test_cluster.py`) and for the long runs (`torture.py`, `measure.py`).
+Used by tests (`test_cluster.py`) and by the long-running scripts (`torture.py`, `measure_*.py`).
 """
 
 import http.client
@@ -15,148 +15,184 @@ import time
 import urllib.error
 import urllib.request
 
-PROGRAM = os.environ.get("ALLUVIUM", "target/debug/alluvium")
-PATIENCE_S = 60
-# What no node may ever say: its own word for trouble that is nobody's doing, and Rust's for a mistake of ours.
-TROUBLE = re.compile(r"\bERROR\b|panicked at|\"level\":\"ERROR\"")
-COLOURS = re.compile(r"\x1b\[[0-9;]*m")
+BINARY = os.environ.get("ALLUVIUM", "target/debug/alluvium")
+TIMEOUT_S = 60
+# Log lines that must never appear: an ERROR (a failure that no client caused) or a Rust panic (a
+# bug).
+ERROR_PATTERN = re.compile(r"\bERROR\b|panicked at|\"level\":\"ERROR\"")
+ANSI_COLORS = re.compile(r"\x1b\[[0-9;]*m")
 
 
 class DevCluster:
-    """`cluster dev` on a folder, until it is stopped."""
+    """A `cluster dev` process on one directory. It runs until it is stopped."""
 
-    def __init__(self, folder, *arguments, program=PROGRAM):
-        self.folder = pathlib.Path(folder)
-        self.program = program
-        command = [program, "cluster", "dev", "--data-dir", str(folder), *map(str, arguments)]
-        self.process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
-        self.said = []
+    def __init__(self, directory, *arguments, binary=BINARY):
+        self.directory = pathlib.Path(directory)
+        self.binary = binary
+        command = [binary, "cluster", "dev", "--data-dir", str(directory), *map(str, arguments)]
+        self.process = subprocess.Popen(
+            command,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            text=True,
+        )
+        self.output = []
         self.is_ready = threading.Event()
-        self.readers = [threading.Thread(target=self._read, args=(stream,), daemon=True)
-                        for stream in (self.process.stdout, self.process.stderr)]
+        self.readers = [
+            threading.Thread(target=self._read_output, args=(stream,), daemon=True)
+            for stream in (self.process.stdout, self.process.stderr)
+        ]
         for reader in self.readers:
             reader.start()
-        assert self.is_ready.wait(PATIENCE_S), "".join(self.said)
-        self.look()
+        assert self.is_ready.wait(TIMEOUT_S), "".join(self.output)
+        self.reload_nodes()
 
-    def _read(self, stream):
+    def _read_output(self, stream):
         for line in stream:
-            self.said.append(line)
+            self.output.append(line)
             if line.startswith("ready in "):
                 self.is_ready.set()
 
-    def look(self):
-        self.nodes = {n["id"]: n for n in json.loads((self.folder / "cluster.json").read_text())["nodes"]}
+    def reload_nodes(self):
+        self.nodes = {
+            n["id"]: n for n in json.loads((self.directory / "cluster.json").read_text())["nodes"]
+        }
 
     def url(self, node):
         return "http://" + self.nodes[node]["http"]
 
-    def of_role(self, role):
+    def nodes_with_role(self, role):
         return sorted(name for name, node in self.nodes.items() if node["role"] == role)
 
-    def signal(self, node, number):
-        os.kill(self.nodes[node]["pid"], number)
+    def signal(self, node, signal_number):
+        os.kill(self.nodes[node]["pid"], signal_number)
 
     def kill(self, node):
         self.signal(node, signal.SIGKILL)
 
     def kill_all(self, nodes):
-        """Kills them at once, and waits until they have ended."""
+        """Kills all of `nodes` together and waits until they have exited."""
         for node in nodes:
             self.kill(node)
-        self.wait(f"the end of {nodes}", lambda: not any(os.path.exists(f"/proc/{self.nodes[node]['pid']}") for node in nodes))
+        self.wait(
+            f"{nodes} have exited",
+            lambda: not any(os.path.exists(f"/proc/{self.nodes[node]['pid']}") for node in nodes),
+        )
 
     def stop_node(self, node):
-        """Tells one node to end, as Kubernetes would, and waits until it has."""
-        told = sum(f"{node} has stopped" in line for line in list(self.said))
+        """Stops one node with SIGTERM, as Kubernetes would, and waits until it has exited."""
+        stops_before = sum(f"{node} has stopped" in line for line in list(self.output))
         os.kill(self.nodes[node]["pid"], signal.SIGTERM)
-        end = time.monotonic() + PATIENCE_S
-        while sum(f"{node} has stopped" in line for line in list(self.said)) == told:
-            assert time.monotonic() < end, f"{node} does not stop"
+        deadline = time.monotonic() + TIMEOUT_S
+        while sum(f"{node} has stopped" in line for line in list(self.output)) == stops_before:
+            assert time.monotonic() < deadline, f"{node} did not stop"
             time.sleep(0.01)
 
     def restart(self, node):
-        done = subprocess.run([self.program, "cluster", "dev", "--data-dir", str(self.folder), "--restart", node],
-                              capture_output=True, text=True, timeout=PATIENCE_S)
-        assert done.returncode == 0, done.stderr
-        self.look()
+        result = subprocess.run(
+            [self.binary, "cluster", "dev", "--data-dir", str(self.directory), "--restart", node],
+            capture_output=True,
+            text=True,
+            timeout=TIMEOUT_S,
+        )
+        assert result.returncode == 0, result.stderr
+        self.reload_nodes()
 
-    def ask(self, node, path, body=None, timeout=10):
-        """(status, body) of any answer; None where there is none."""
-        request = urllib.request.Request(self.url(node) + path, data=body.encode() if body is not None else None)
+    def request(self, node, path, body=None, timeout=10):
+        """Returns (status, body) of the response, or None if no response arrived."""
+        request = urllib.request.Request(
+            self.url(node) + path, data=body.encode() if body is not None else None
+        )
         try:
-            with urllib.request.urlopen(request, timeout=timeout) as answer:
-                return answer.status, answer.read().decode()
+            with urllib.request.urlopen(request, timeout=timeout) as response:
+                return response.status, response.read().decode()
         except urllib.error.HTTPError as error:
             return error.code, error.read().decode()
         except (urllib.error.URLError, ConnectionError, TimeoutError, http.client.HTTPException):
             return None
 
-    def until(self, what, *request):
-        """Asks until the answer is what is waited for."""
-        end = time.monotonic() + PATIENCE_S
-        while time.monotonic() < end:
-            answer = self.ask(*request)
-            if answer and what(answer):
-                return answer
-            # Nothing tells from outside when a cluster has healed: it is asked again and again.
+    def request_until(self, predicate, *request):
+        """Repeats a request until the response satisfies `predicate`, and returns that response."""
+        deadline = time.monotonic() + TIMEOUT_S
+        while time.monotonic() < deadline:
+            response = self.request(*request)
+            if response and predicate(response):
+                return response
+            # The cluster does not signal that it has recovered, so poll.
             time.sleep(0.05)
-        raise AssertionError(f"{request} was never answered as expected, last {answer}")
+        raise AssertionError(f"no expected response to {request}; last response: {response}")
 
     def sql(self, sql, node="query-1", db="default"):
-        """The rows of a query, asked until it is answered."""
-        return json.loads(self.until(lambda a: a[0] == 200, node, f"/sql?db={db}&format=json", sql, PATIENCE_S)[1])
+        """Returns the rows of a query, retrying until it succeeds."""
+        return json.loads(
+            self.request_until(
+                lambda a: a[0] == 200, node, f"/sql?db={db}&format=json", sql, TIMEOUT_S
+            )[1]
+        )
 
     def count(self, node="query-1", db="default"):
         return self.sql("SELECT count(*) AS n FROM m", node, db)[0]["n"]
 
     def status(self, node="query-1"):
-        return json.loads(self.until(lambda a: a[0] == 200, node, "/cluster/v1/status")[1])
+        return json.loads(self.request_until(lambda a: a[0] == 200, node, "/cluster/v1/status")[1])
 
-    def operate(self, *command):
-        """What `alluvium cluster` says that it has done."""
+    def run_cluster_command(self, *command):
+        """Runs an `alluvium cluster` subcommand and returns its report (stderr)."""
         while True:
-            done = subprocess.run([self.program, "cluster", *command, "--url", self.url("query-2")],
-                                  capture_output=True, text=True, timeout=PATIENCE_S)
-            # Leaders and places change by themselves too.
-            if "the cluster has changed meanwhile" not in done.stderr:
-                assert done.returncode == 0, done.stderr
-                return done.stderr
+            result = subprocess.run(
+                [self.binary, "cluster", *command, "--url", self.url("query-2")],
+                capture_output=True,
+                text=True,
+                timeout=TIMEOUT_S,
+            )
+            # Retry on a conflict: the cluster also changes leaders and placement on its own.
+            if "the cluster has changed meanwhile" not in result.stderr:
+                assert result.returncode == 0, result.stderr
+                return result.stderr
 
-    def applied(self, node):
-        """The last entry that each of a node's replicas has applied, by shard."""
-        answer = self.ask(node, "/metrics")
-        lines = answer[1].splitlines() if answer else []
-        return {line.split(" ")[0]: float(line.split(" ")[1]) for line in lines if line.startswith("alluvium_shard_applied_index{")}
+    def applied_indexes(self, node):
+        """Returns the applied log index of each replica on `node`, by shard."""
+        response = self.request(node, "/metrics")
+        lines = response[1].splitlines() if response else []
+        return {
+            line.split(" ")[0]: float(line.split(" ")[1])
+            for line in lines
+            if line.startswith("alluvium_shard_applied_index{")
+        }
 
-    def wait(self, what, holds):
-        """Looks again and again until something holds."""
-        end = time.monotonic() + PATIENCE_S
-        while not holds():
-            assert time.monotonic() < end, f"waited in vain: {what}"
+    def wait(self, description, condition):
+        """Polls until `condition` is true. `description` appears in the timeout message."""
+        deadline = time.monotonic() + TIMEOUT_S
+        while not condition():
+            assert time.monotonic() < deadline, f"timed out waiting until {description}"
             time.sleep(0.05)
 
-    def trouble(self):
-        """What nodes have said that none may say: (node, line)."""
-        found = []
+    def find_errors(self):
+        """Returns (node, line) for every error or panic in the node logs."""
+        errors = []
         for name, node in self.nodes.items():
             with open(node["log"], errors="replace") as log:
-                found += [(name, COLOURS.sub("", line).rstrip()) for line in log if TROUBLE.search(COLOURS.sub("", line))]
-        return found
+                errors += [
+                    (name, ANSI_COLORS.sub("", line).rstrip())
+                    for line in log
+                    if ERROR_PATTERN.search(ANSI_COLORS.sub("", line))
+                ]
+        return errors
 
     def stop(self):
         self.process.send_signal(signal.SIGINT)
-        # One role after the other.
-        code = self.process.wait(3 * PATIENCE_S)
+        # The roles shut down one after another, so allow one timeout for each.
+        code = self.process.wait(3 * TIMEOUT_S)
         for reader in self.readers:
-            reader.join(PATIENCE_S)
+            reader.join(TIMEOUT_S)
         return code
 
-    def abandon(self):
-        """Ends it however it is."""
+    def terminate(self):
+        """Terminates the cluster if it is still running, whatever state it is in."""
         if self.process.poll() is None:
             self.process.send_signal(signal.SIGTERM)
             try:
-                self.process.wait(PATIENCE_S)
+                self.process.wait(TIMEOUT_S)
             except subprocess.TimeoutExpired:
                 self.process.kill()

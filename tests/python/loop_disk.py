@@ -1,8 +1,10 @@
-"""A real file system in a file, which can lose its power.
+"""A real file system on a loop device, with simulated power loss.
 
-A process that is killed leaves files that it has not synced in the page cache, for the next one. Here the file system is shut down
-without writing anything more, as xfstests do it (`godown`), and mounted again: it replays its journal, and what was not synced is gone.
-What had reached the device stays, whole: torn sectors and a device's own cache are for `storage/src/disk/faulty.rs`.
+Killing a process leaves its unsynced writes in the page cache, where the next process can read
+them. To lose them, this module shuts the file system down without further writes, like `godown` in
+xfstests, and remounts it. The file system replays its journal, and unsynced data is lost. Data that
+had reached the device stays intact: torn sectors and volatile device caches are covered by
+`storage/src/disk/faulty.rs`.
 """
 
 import fcntl
@@ -11,30 +13,36 @@ import shutil
 import struct
 import subprocess
 
-PATIENCE_S = 60
-# The same numbers for ext4 and XFS: EXT4_IOC_SHUTDOWN, XFS_IOC_GOINGDOWN, and their flag NOLOGFLUSH.
-SHUT_DOWN, WRITE_NOTHING = 0x8004587D, 2
-# ext4 without the favours that it does to programs which forget a sync.
-OPTIONS = {"ext4": "loop,data=writeback,noauto_da_alloc", "xfs": "loop"}
+TIMEOUT_S = 60
+# EXT4_IOC_SHUTDOWN and XFS_IOC_GOINGDOWN have the same value, as do their NOLOGFLUSH flags.
+IOC_SHUTDOWN, NOLOGFLUSH = 0x8004587D, 2
+# Disable the ext4 safeguards that protect applications which omit an fsync.
+MOUNT_OPTIONS = {"ext4": "loop,data=writeback,noauto_da_alloc", "xfs": "loop"}
 
 
-class Unable(Exception):
-    """There can be no such disk here."""
+class UnsupportedError(Exception):
+    """This machine cannot create the loop disk."""
 
 
 def run(*command):
-    done = subprocess.run(list(map(str, command)), capture_output=True, text=True, timeout=PATIENCE_S)
-    if done.returncode != 0:
-        raise OSError(f"{command[0]}: {done.stderr.strip()}")
+    result = subprocess.run(
+        list(map(str, command)), capture_output=True, text=True, timeout=TIMEOUT_S
+    )
+    if result.returncode != 0:
+        raise OSError(f"{command[0]}: {result.stderr.strip()}")
 
 
 class LoopDisk:
-    """Mounted at `path` until it is closed. Its file lies beside that, and takes only the room that is written."""
+    """A file system mounted at `path` until it is closed, backed by a sparse file next to it."""
 
     def __init__(self, path, file_system, size):
-        self.path, self.image, self.options = path, path.with_name(f"{path.name}.{file_system}"), OPTIONS[file_system]
+        self.path, self.image, self.options = (
+            path,
+            path.with_name(f"{path.name}.{file_system}"),
+            MOUNT_OPTIONS[file_system],
+        )
         if shutil.which(f"mkfs.{file_system}") is None:
-            raise Unable(f"there is no mkfs.{file_system}")
+            raise UnsupportedError(f"mkfs.{file_system} is not installed")
         path.mkdir(parents=True)
         with open(self.image, "wb") as image:
             image.truncate(size)
@@ -43,23 +51,25 @@ class LoopDisk:
             self._mount()
         except OSError as error:
             self.image.unlink()
-            raise Unable(f"no loop devices here: {error}") from error
+            raise UnsupportedError(f"loop devices are unavailable: {error}") from error
 
     def _mount(self):
         run("mount", "--options", self.options, self.image, self.path)
 
     def lose_power(self):
-        """For a disk whose processes have ended."""
+        """Discards all unsynced writes. Every process that uses the disk must have exited."""
         unsynced = self.path / "unsynced"
         unsynced.write_text("never synced")
-        folder = os.open(self.path, os.O_RDONLY)
+        directory_fd = os.open(self.path, os.O_RDONLY)
         try:
-            fcntl.ioctl(folder, SHUT_DOWN, struct.pack("I", WRITE_NOTHING))
+            fcntl.ioctl(directory_fd, IOC_SHUTDOWN, struct.pack("I", NOLOGFLUSH))
         finally:
-            os.close(folder)
+            os.close(directory_fd)
         run("umount", self.path)
         self._mount()
-        assert not unsynced.exists() or unsynced.read_bytes() != b"never synced", "this disk loses nothing"
+        assert not unsynced.exists() or unsynced.read_bytes() != b"never synced", (
+            "unsynced data survived the power loss"
+        )
         unsynced.unlink(missing_ok=True)
 
     def close(self):

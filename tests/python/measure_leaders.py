@@ -1,19 +1,21 @@
 #!/usr/bin/env python3
-"""Times what clients see of leaders that die, hang, hand over, and are restarted one node after the other.
+"""Measures the latency that clients see during leader failures and rolling restarts.
 
-    tests/python/measure_leaders.py                    50 kills, 10 hangs, 10 hand-overs, one rolling restart of all nine nodes
+    tests/python/measure_leaders.py
+        50 kills, 10 hangs, 10 leadership transfers, one rolling restart of all nine nodes
     tests/python/measure_leaders.py --kills 5 --hangs 0 --hand-overs 0 --rolling 0
 
-It starts `alluvium cluster dev` with one shard led by each storage node. For each shard there is one client that writes
-a line at a time, one that asks for a device's rows, and one that asks the same with `consistency=stale`; each waits for
-its answer, waits a little, and goes on. A client that is refused (503) or cut off asks the next node at once, as client
-libraries do; any other answer is an error and is counted.
+The script starts `alluvium cluster dev` with one shard led by each storage node. Each shard has
+three clients: one writes a line at a time, one queries a device's rows, and one runs the same query
+with `consistency=stale`. Each client waits for its response, sleeps briefly and repeats. After a
+503 or a broken connection it immediately retries on the next node, as client libraries do. Any
+other failure response is counted as an error.
 
-    resume   from the kill until the first answer to a request that was sent after it
-    gap      the longest that one request took, with its retries, from the event until all is as it was before
+    resume   time from the kill to the first response to a request sent after the kill
+    gap      longest request, including its retries, between the event and full recovery
 
-What is random follows `--seed`, which is printed. Ends with 1 if there was an error, or a node's log has one. The
-figures are of use only while nothing else runs.
+All random choices derive from `--seed`, which is printed. The exit code is 1 if a client or a node
+log reported an error. The results are only meaningful on an otherwise idle machine.
 """
 
 import argparse
@@ -30,62 +32,85 @@ import tempfile
 import threading
 import time
 
-from dev_cluster import PATIENCE_S, PROGRAM, DevCluster
+from dev_cluster import TIMEOUT_S, BINARY, DevCluster
 
 SHARDS = 3
-WRITE_EVERY_S = 0.02
-ASK_EVERY_S = 0.05
+WRITE_INTERVAL_S = 0.02
+QUERY_INTERVAL_S = 0.05
 REQUEST_TIMEOUT_S = 10
-# After an event the clients are watched for so long beyond it, so that its echoes are seen too.
-WATCH_ON_S = 0.5
+# Time for which clients are still observed after an event, to capture its aftereffects.
+OBSERVE_AFTER_S = 0.5
 
 
 class Client(threading.Thread):
-    """Sends one request after another, and takes note of when each was answered."""
+    """Sends requests sequentially and records when each was sent and when it completed."""
 
-    def __init__(self, kind, shard, cluster, role, path, body, every):
+    def __init__(self, kind, shard, cluster, role, path, body, interval):
         super().__init__(daemon=True)
-        self.kind, self.shard, self.cluster, self.path, self.body, self.every = kind, shard, cluster, path, body, every
-        self.nodes = cluster.of_role(role)
-        self.answers = []
+        self.kind, self.shard, self.cluster, self.path, self.body, self.interval = (
+            kind,
+            shard,
+            cluster,
+            path,
+            body,
+            interval,
+        )
+        self.nodes = cluster.nodes_with_role(role)
+        self.timings = []
         self.errors = []
         self.retries = 0
-        self.ended = threading.Event()
+        self.stopped = threading.Event()
 
     def run(self):
-        connection, turn, number = None, self.shard, 0
-        while not self.ended.wait(self.every):
-            number += 1
-            body = self.body(number)
+        connection, node_index, sequence = None, self.shard, 0
+        while not self.stopped.wait(self.interval):
+            sequence += 1
+            body = self.body(sequence)
             sent = time.monotonic()
-            while not self.ended.is_set():
+            while not self.stopped.is_set():
                 try:
                     if connection is None:
-                        host = self.cluster.nodes[self.nodes[turn % len(self.nodes)]]["http"]
+                        host = self.cluster.nodes[self.nodes[node_index % len(self.nodes)]]["http"]
                         connection = http.client.HTTPConnection(host, timeout=REQUEST_TIMEOUT_S)
                     connection.request("POST", self.path, body)
                     response = connection.getresponse()
-                    text = response.read()
+                    response_body = response.read()
                     if response.status in (200, 204):
-                        self.answers.append((sent, time.monotonic()))
+                        self.timings.append((sent, time.monotonic()))
                         break
                     if response.status != 503:
-                        self.errors.append(f"{self.kind} of shard {self.shard}: {response.status} {text.decode()}")
+                        self.errors.append(
+                            f"{self.kind} of shard {self.shard}: {response.status} "
+                            f"{response_body.decode()}"
+                        )
                 except (OSError, http.client.HTTPException):
                     pass
                 self.retries += 1
-                turn += 1
+                node_index += 1
                 connection.close()
                 connection = None
                 time.sleep(0.005)
 
-    def resumed(self, event):
-        """How long after an event the first request that was sent after it was answered; None while there is none."""
-        return next((answered - event for sent, answered in list(self.answers)[-2000:] if sent > event), None)
+    def resume_time(self, event):
+        """Returns the time from `event` to the response to the first request sent after it.
+
+        Returns None if no such request has completed yet.
+        """
+        return next(
+            (completed - event for sent, completed in list(self.timings)[-2000:] if sent > event),
+            None,
+        )
 
     def gap(self, since, until):
-        """The longest request that was under way in a span of time."""
-        return max((answered - sent for sent, answered in self.answers if answered > since and sent < until), default=0.0)
+        """Returns the duration of the longest request in flight between `since` and `until`."""
+        return max(
+            (
+                completed - sent
+                for sent, completed in self.timings
+                if completed > since and sent < until
+            ),
+            default=0.0,
+        )
 
 
 def quantile(values, q):
@@ -93,179 +118,267 @@ def quantile(values, q):
     return ordered[min(len(ordered) - 1, int(q * len(ordered)))]
 
 
-class Figures:
-    """Spans of time by name, in seconds."""
+class LatencyStats:
+    """Named series of durations, in seconds."""
 
     def __init__(self):
-        self.spans = {}
+        self.durations = {}
 
     def add(self, name, seconds):
-        self.spans.setdefault(name, []).append(seconds)
+        self.durations.setdefault(name, []).append(seconds)
 
     def summary(self):
-        of = lambda v: {"runs": len(v), "median": quantile(v, 0.5), "p99": quantile(v, 0.99), "least": min(v), "longest": max(v)}
-        return {name: of(values) for name, values in self.spans.items()}
+        summarize = lambda v: {
+            "runs": len(v),
+            "median": quantile(v, 0.5),
+            "p99": quantile(v, 0.99),
+            "min": min(v),
+            "max": max(v),
+        }
+        return {name: summarize(values) for name, values in self.durations.items()}
 
-    def show(self):
-        print(f"{'milliseconds':58} {'runs':>5} {'least':>6} {'median':>6} {'p99':>6} {'longest':>7}")
+    def print_table(self):
+        print(f"{'milliseconds':58} {'runs':>5} {'min':>6} {'median':>6} {'p99':>6} {'max':>7}")
         for name, f in self.summary().items():
-            print(f"{name:58} {f['runs']:5} " + " ".join(f"{1000 * f[k]:6.0f}" for k in ("least", "median", "p99", "longest")))
+            print(
+                f"{name:58} {f['runs']:5} "
+                + " ".join(f"{1000 * f[k]:6.0f}" for k in ("min", "median", "p99", "max"))
+            )
 
 
-class Measured:
-    """A cluster with its clients."""
+class Benchmark:
+    """A cluster and the clients that measure it."""
 
-    def __init__(self, folder, given):
-        self.cluster = DevCluster(folder, "--shards", SHARDS, program=given.program)
-        self.program = given.program
-        self.rng = random.Random(given.seed)
-        self.figures = Figures()
-        self.cluster.until(lambda a: a[0] == 204, "ingest-1", "/write?db=default", "".join(f"m,device_id=d{i} v=0i 1\n" for i in range(50)))
+    def __init__(self, directory, args):
+        self.cluster = DevCluster(directory, "--shards", SHARDS, binary=args.program)
+        self.binary = args.program
+        self.rng = random.Random(args.seed)
+        self.stats = LatencyStats()
+        self.cluster.request_until(
+            lambda a: a[0] == 204,
+            "ingest-1",
+            "/write?db=default",
+            "".join(f"m,device_id=d{i} v=0i 1\n" for i in range(50)),
+        )
         self.clients = []
-        for shard, device in self.device_of_each_shard().items():
-            line = lambda number, device=device: f"m,device_id={device} v={number}i {number}".encode()
+        for shard, device in self.find_device_per_shard().items():
+            line = lambda number, device=device: (
+                f"m,device_id={device} v={number}i {number}".encode()
+            )
             sql = f"SELECT count(*) AS n FROM m WHERE device_id = '{device}'".encode()
-            ask = lambda _number, sql=sql: sql
+            query = lambda _number, sql=sql: sql
             self.clients += [
-                Client("write", shard, self.cluster, "ingest", "/write?db=default", line, WRITE_EVERY_S),
-                Client("read", shard, self.cluster, "query", "/sql?format=json", ask, ASK_EVERY_S),
-                Client("stale read", shard, self.cluster, "query", "/sql?format=json&consistency=stale", ask, ASK_EVERY_S),
+                Client(
+                    "write",
+                    shard,
+                    self.cluster,
+                    "ingest",
+                    "/write?db=default",
+                    line,
+                    WRITE_INTERVAL_S,
+                ),
+                Client(
+                    "read",
+                    shard,
+                    self.cluster,
+                    "query",
+                    "/sql?format=json",
+                    query,
+                    QUERY_INTERVAL_S,
+                ),
+                Client(
+                    "stale read",
+                    shard,
+                    self.cluster,
+                    "query",
+                    "/sql?format=json&consistency=stale",
+                    query,
+                    QUERY_INTERVAL_S,
+                ),
             ]
         for client in self.clients:
             client.start()
 
-    def device_of_each_shard(self):
-        found = {}
+    def find_device_per_shard(self):
+        devices = {}
         for i in range(50):
             plan = json.dumps(self.cluster.sql(f"EXPLAIN SELECT v FROM m WHERE device_id = 'd{i}'"))
             shards = set(re.findall(r"shard[s=: ]+\[?(\d+)", plan))
             assert len(shards) == 1, plan
-            found.setdefault(int(shards.pop()), f"d{i}")
-        assert len(found) == SHARDS, found
-        return found
+            devices.setdefault(int(shards.pop()), f"d{i}")
+        assert len(devices) == SHARDS, devices
+        return devices
 
     def leaders(self):
-        answer = self.cluster.ask("query-1", "/cluster/v1/status")
-        if not answer or answer[0] != 200:
+        response = self.cluster.request("query-1", "/cluster/v1/status")
+        if not response or response[0] != 200:
             return {}
-        return {shard["shard"]: shard["leader"] for shard in json.loads(answer[1])["shards"]}
+        return {shard["shard"]: shard["leader"] for shard in json.loads(response[1])["shards"]}
 
-    def wait_until_spread(self, patience=PATIENCE_S):
-        """Returns the leaders when each storage node leads a shard again and nobody is about to hand over."""
-        end = time.monotonic() + patience
-        while time.monotonic() < end:
+    def wait_until_balanced(self, timeout_s=TIMEOUT_S):
+        """Waits until each storage node leads a shard, and returns the leaders.
+
+        In that state no leadership transfer is pending.
+        """
+        deadline = time.monotonic() + timeout_s
+        while time.monotonic() < deadline:
             leaders = self.leaders()
             if len(set(leaders.values())) == SHARDS and None not in leaders.values():
                 return leaders
             time.sleep(0.1)
-        raise AssertionError(f"the shards' leaders do not spread: {leaders}")
+        raise AssertionError(f"shard leaders are not balanced: {leaders}")
 
-    def gaps(self, name, since, shards):
+    def record_gaps(self, name, since, shards):
         until = time.monotonic()
         for kind in ("write", "read", "stale read"):
-            self.figures.add(f"{name}: {kind}s", max(c.gap(since, until) for c in self.clients if c.kind == kind and c.shard in shards))
+            self.stats.add(
+                f"{name}: {kind}s",
+                max(
+                    c.gap(since, until)
+                    for c in self.clients
+                    if c.kind == kind and c.shard in shards
+                ),
+            )
 
-    def lose_a_leader(self, how, end, bring_back):
-        """Ends a leader's node in some way, and takes note of when its shards' clients are answered again."""
-        leaders = self.wait_until_spread()
+    def fail_leader(self, label, fail, recover):
+        """Fails a leader's node and records how long the clients of its shards take to resume."""
+        leaders = self.wait_until_balanced()
         victim = self.rng.choice(sorted(set(leaders.values())))
-        led = {shard for shard, leader in leaders.items() if leader == victim}
+        led_shards = {shard for shard, leader in leaders.items() if leader == victim}
         time.sleep(self.rng.uniform(0, 0.2))
-        end(victim)
+        fail(victim)
         event = time.monotonic()
-        affected = [client for client in self.clients if client.shard in led]
-        while any(client.resumed(event) is None for client in affected):
-            assert time.monotonic() < event + PATIENCE_S, "it never resumes"
+        affected = [client for client in self.clients if client.shard in led_shards]
+        while any(client.resume_time(event) is None for client in affected):
+            assert time.monotonic() < event + TIMEOUT_S, "the clients did not resume"
             time.sleep(0.01)
-        time.sleep(WATCH_ON_S)
+        time.sleep(OBSERVE_AFTER_S)
         for client in affected:
-            self.figures.add(f"leader {how}, its shard: until the next {client.kind}", client.resumed(event))
-        self.gaps(f"leader {how}, other shards: longest of", event, set(leaders) - led)
-        back = time.monotonic()
-        bring_back(victim)
-        self.wait_until_spread()
-        time.sleep(WATCH_ON_S)
-        self.gaps(f"leader {how} comes back and leads again: longest of", back, set(leaders))
+            self.stats.add(
+                f"leader {label}, its shard: time to next {client.kind}", client.resume_time(event)
+            )
+        self.record_gaps(f"leader {label}, other shards: slowest", event, set(leaders) - led_shards)
+        recovery_started = time.monotonic()
+        recover(victim)
+        self.wait_until_balanced()
+        time.sleep(OBSERVE_AFTER_S)
+        self.record_gaps(
+            f"leader {label}, rejoins and leads again: slowest", recovery_started, set(leaders)
+        )
 
-    def kill_a_leader(self):
-        self.lose_a_leader("killed", self.cluster.kill, self.cluster.restart)
+    def kill_leader(self):
+        self.fail_leader("killed", self.cluster.kill, self.cluster.restart)
 
-    def hang_a_leader(self):
-        """Its connections stay open, and nothing comes by them: as if its network were gone."""
-        self.lose_a_leader("hangs", lambda node: self.cluster.signal(node, signal.SIGSTOP), lambda node: self.cluster.signal(node, signal.SIGCONT))
+    def hang_leader(self):
+        """Pauses a leader. Its connections stay open but silent, as if its network had failed."""
+        self.fail_leader(
+            "paused",
+            lambda node: self.cluster.signal(node, signal.SIGSTOP),
+            lambda node: self.cluster.signal(node, signal.SIGCONT),
+        )
 
-    def hand_over(self):
-        leaders = self.wait_until_spread()
+    def transfer_leadership(self):
+        leaders = self.wait_until_balanced()
         node = self.rng.choice(sorted(set(leaders.values())))
         event = time.monotonic()
-        done = subprocess.run([self.program, "cluster", "hand-over", "--url", self.cluster.url(node)], capture_output=True, text=True)
-        assert done.returncode == 0, done.stderr
-        # It is handed nothing for a minute.
-        self.wait_until_spread(2 * PATIENCE_S)
-        time.sleep(WATCH_ON_S)
-        self.gaps("hand-over and back, all shards: longest of", event, set(leaders))
+        result = subprocess.run(
+            [self.binary, "cluster", "hand-over", "--url", self.cluster.url(node)],
+            capture_output=True,
+            text=True,
+        )
+        assert result.returncode == 0, result.stderr
+        # The node is cordoned for a minute and receives no leadership during that time.
+        self.wait_until_balanced(2 * TIMEOUT_S)
+        time.sleep(OBSERVE_AFTER_S)
+        self.record_gaps("transfer and back, all shards: slowest", event, set(leaders))
 
     def rolling_restart(self):
         for node in sorted(self.cluster.nodes):
-            leaders = self.wait_until_spread()
+            leaders = self.wait_until_balanced()
             event = time.monotonic()
             self.cluster.stop_node(node)
             self.cluster.restart(node)
-            time.sleep(WATCH_ON_S)
-            self.gaps(f"{self.cluster.nodes[node]['role']} node restarted, all shards: longest of", event, set(leaders))
+            time.sleep(OBSERVE_AFTER_S)
+            self.record_gaps(
+                f"{self.cluster.nodes[node]['role']} node restarted, all shards: slowest",
+                event,
+                set(leaders),
+            )
 
     def idle(self, seconds):
         event = time.monotonic()
         time.sleep(seconds)
-        self.gaps(f"nothing happens for {seconds} s: longest of", event, set(range(SHARDS)))
+        self.record_gaps(f"idle for {seconds} s: slowest", event, set(range(SHARDS)))
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--program", default=PROGRAM, help="the alluvium to run [default: $ALLUVIUM, else %(default)s]")
-    parser.add_argument("--seed", type=int, default=random.SystemRandom().randrange(1 << 32), help="[default: a new one]")
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument(
+        "--program",
+        default=BINARY,
+        help="alluvium binary to run [default: $ALLUVIUM, else %(default)s]",
+    )
+    parser.add_argument(
+        "--seed",
+        type=int,
+        default=random.SystemRandom().randrange(1 << 32),
+        help="random seed [default: chosen at random]",
+    )
     parser.add_argument("--kills", type=int, default=50)
     parser.add_argument("--hangs", type=int, default=10)
     parser.add_argument("--hand-overs", type=int, default=10)
-    parser.add_argument("--rolling", type=int, default=1, help="rolling restarts [default: %(default)s]")
-    parser.add_argument("--report", type=pathlib.Path, help="write all figures to a file, as JSON")
-    parser.add_argument("--keep", action="store_true", help="keep the folder with the logs")
-    given = parser.parse_args()
-    folder = pathlib.Path(tempfile.mkdtemp(prefix="alluvium-leaders-"))
-    print(f"seed {given.seed}, in {folder}", flush=True)
-    measured = Measured(folder / "cluster", given)
-    wrong = []
+    parser.add_argument(
+        "--rolling", type=int, default=1, help="rolling restarts [default: %(default)s]"
+    )
+    parser.add_argument(
+        "--report", type=pathlib.Path, help="write all measurements to this file as JSON"
+    )
+    parser.add_argument("--keep", action="store_true", help="keep the directory with the logs")
+    args = parser.parse_args()
+    directory = pathlib.Path(tempfile.mkdtemp(prefix="alluvium-leaders-"))
+    print(f"seed {args.seed}, in {directory}", flush=True)
+    benchmark = Benchmark(directory / "cluster", args)
+    errors = []
     try:
-        measured.wait_until_spread()
-        measured.idle(5)
-        for _ in range(given.kills):
-            measured.kill_a_leader()
-        for _ in range(given.hangs):
-            measured.hang_a_leader()
-        for _ in range(given.hand_overs):
-            measured.hand_over()
-        for _ in range(given.rolling):
-            measured.rolling_restart()
-        for client in measured.clients:
-            client.ended.set()
-        for client in measured.clients:
+        benchmark.wait_until_balanced()
+        benchmark.idle(5)
+        for _ in range(args.kills):
+            benchmark.kill_leader()
+        for _ in range(args.hangs):
+            benchmark.hang_leader()
+        for _ in range(args.hand_overs):
+            benchmark.transfer_leadership()
+        for _ in range(args.rolling):
+            benchmark.rolling_restart()
+        for client in benchmark.clients:
+            client.stopped.set()
+        for client in benchmark.clients:
             client.join(REQUEST_TIMEOUT_S)
-            wrong += client.errors
-        code = measured.cluster.stop()
+            errors += client.errors
+        code = benchmark.cluster.stop()
         if code != 0:
-            wrong.append(f"cluster dev ended with {code}")
+            errors.append(f"cluster dev exited with {code}")
     finally:
-        measured.cluster.abandon()
-    wrong += [f"{node}: {line}" for node, line in measured.cluster.trouble()]
-    measured.figures.show()
-    print(f"{sum(len(c.answers) for c in measured.clients)} requests, {sum(c.retries for c in measured.clients)} sent again, {len(wrong)} errors")
-    for what in wrong[:20]:
-        print("WRONG", re.sub(r"\s+", " ", what))
-    if given.report:
-        given.report.write_text(json.dumps({"seed": given.seed, "wrong": wrong, "spans": measured.figures.spans}, indent=1))
-    if not given.keep and not wrong:
-        shutil.rmtree(folder)
-    sys.exit(1 if wrong else 0)
+        benchmark.cluster.terminate()
+    errors += [f"{node}: {line}" for node, line in benchmark.cluster.find_errors()]
+    benchmark.stats.print_table()
+    print(
+        f"{sum(len(c.timings) for c in benchmark.clients)} requests, "
+        f"{sum(c.retries for c in benchmark.clients)} retries, {len(errors)} errors"
+    )
+    for error in errors[:20]:
+        print("ERROR", re.sub(r"\s+", " ", error))
+    if args.report:
+        args.report.write_text(
+            json.dumps(
+                {"seed": args.seed, "wrong": errors, "spans": benchmark.stats.durations}, indent=1
+            )
+        )
+    if not args.keep and not errors:
+        shutil.rmtree(directory)
+    sys.exit(1 if errors else 0)
 
 
 if __name__ == "__main__":

@@ -1,75 +1,91 @@
-"""A real cluster whose nodes disagree about the time of day by years: the log alone gives the order, and a majority of clocks what expires."""
+"""Tests of a real cluster whose node clocks differ by years.
+
+Only the log determines the order of writes, and a quorum of clocks determines what expires.
+"""
 
 import json
 import time
 
 import pytest
 
-from hosted_cluster import ROLES, hosted, of_role
+from netns_cluster import ROLES, create_cluster, nodes_with_role
 
 DAY_S = 86_400
-# By the number of a node, of each role.
-OFF_S = {1: 400 * DAY_S, 2: -400 * DAY_S, 3: 0}
+# Clock offset by node number, the same for every role.
+CLOCK_OFFSETS_S = {1: 400 * DAY_S, 2: -400 * DAY_S, 3: 0}
 
 
 @pytest.fixture
 def cluster(tmp_path):
-    with hosted(tmp_path, shards=1) as one:
+    with create_cluster(tmp_path, shards=1) as cluster:
         for role in ROLES:
-            for number, off_s in OFF_S.items():
-                one.set_clock(f"{role}-{number}", off_s)
-        one.start()
-        yield one
-        assert not one.trouble()
+            for number, offset_s in CLOCK_OFFSETS_S.items():
+                cluster.set_clock_offset(f"{role}-{number}", offset_s)
+        cluster.start()
+        yield cluster
+        assert not cluster.find_errors()
 
 
 def write(cluster, node, lines, db="default", key=None):
-    """The status of the answer that is not `try again`."""
+    """Retries a write while it fails with 503, and returns the final status."""
     headers = {"Idempotency-Key": key} if key else {}
-    return cluster.until(lambda a: a[0] != 503, node, f"/write?db={db}&precision=s", lines, 30, headers)[0]
+    return cluster.request_until(
+        lambda a: a[0] != 503, node, f"/write?db={db}&precision=s", lines, 30, headers
+    )[0]
 
 
-def let_lead(cluster, node):
-    cluster.until(lambda a: a[0] == 202, "query-3", "/cluster/v1/move", json.dumps({"shard": 0, "to": node}))
-    cluster.status(once=lambda status: status["shards"][0]["leader"] == node)
+def make_leader(cluster, node):
+    cluster.request_until(
+        lambda a: a[0] == 202, "query-3", "/cluster/v1/move", json.dumps({"shard": 0, "to": node})
+    )
+    cluster.status(condition=lambda status: status["shards"][0]["leader"] == node)
 
 
-def test_a_point_without_a_time_gets_that_of_the_node_that_took_it(cluster):
-    for number in OFF_S:
+def test_point_without_a_timestamp_uses_the_clock_of_the_ingest_node(cluster):
+    for number in CLOCK_OFFSETS_S:
         assert write(cluster, f"ingest-{number}", f"m,device_id=d number={number}i") == 204
     rows = cluster.sql("SELECT number, to_unixtime(time) AS at FROM m")
-    assert {row["number"]: round((row["at"] - time.time()) / DAY_S) * DAY_S for row in rows} == OFF_S
+    assert {
+        row["number"]: round((row["at"] - time.time()) / DAY_S) * DAY_S for row in rows
+    } == CLOCK_OFFSETS_S
 
 
-def test_the_later_write_wins_and_a_repeat_undoes_nothing_whoever_leads(cluster):
+def test_later_write_wins_and_retries_do_not_revert_it_under_any_leader(cluster):
     def lines(value):
         return "".join(f"m,device_id=d{device} v={value}i 1\n" for device in range(20))
 
-    # Each clock follows each of the others.
+    # In this sequence, each leader's clock follows each of the other two.
     for value, number in enumerate([1, 2, 3, 1, 3, 2, 1]):
-        let_lead(cluster, f"storage-{number}")
+        make_leader(cluster, f"storage-{number}")
         assert write(cluster, f"ingest-{number}", lines(value), key=f"key-{value}") == 204
         for older in range(value):
             assert write(cluster, f"ingest-{number}", lines(older), key=f"key-{older}") == 204
-        assert cluster.sql("SELECT v, count(*) AS n FROM m GROUP BY v", f"query-{number}") == [{"v": value, "n": 20}]
+        assert cluster.sql("SELECT v, count(*) AS n FROM m GROUP BY v", f"query-{number}") == [
+            {"v": value, "n": 20}
+        ]
         if value % 3 == 2:
             cluster.sql("COMPACT")
 
 
-def test_what_expires_is_the_same_whichever_node_is_asked(cluster):
+def test_retention_cutoff_is_the_same_on_every_node(cluster):
     now = int(time.time())
-    young, old = f"m,device_id=d v=1i {now - DAY_S // 2}", f"m,device_id=d v=2i {now - 2 * DAY_S}"
-    for asked in [*of_role("query"), *of_role("storage")]:
-        db = asked.replace("-", "_")
-        assert write(cluster, "ingest-3", f"{young}\n{old}", db) == 204
-        if asked.startswith("storage"):
-            let_lead(cluster, asked)
-        cluster.sql(f"ALTER DATABASE {db} SET retention = '1d'", asked.replace("storage", "query"))
-        for node in of_role("query"):
-            assert cluster.sql("SELECT v FROM m", node, db) == [{"v": 1}], (asked, node)
-        for node in of_role("ingest"):
-            assert write(cluster, node, young, db) == 204, (asked, node)
-            # An ingest node hears of the cutoff a moment later.
-            cluster.until(lambda a: a[0] == 400, node, f"/write?db={db}&precision=s", old)
+    recent, expired = (
+        f"m,device_id=d v=1i {now - DAY_S // 2}",
+        f"m,device_id=d v=2i {now - 2 * DAY_S}",
+    )
+    for target in [*nodes_with_role("query"), *nodes_with_role("storage")]:
+        db = target.replace("-", "_")
+        assert write(cluster, "ingest-3", f"{recent}\n{expired}", db) == 204
+        if target.startswith("storage"):
+            make_leader(cluster, target)
+        cluster.sql(f"ALTER DATABASE {db} SET retention = '1d'", target.replace("storage", "query"))
+        for node in nodes_with_role("query"):
+            assert cluster.sql("SELECT v FROM m", node, db) == [{"v": 1}], (target, node)
+        for node in nodes_with_role("ingest"):
+            assert write(cluster, node, recent, db) == 204, (target, node)
+            # Ingest nodes receive the retention cutoff slightly later.
+            cluster.request_until(
+                lambda a: a[0] == 400, node, f"/write?db={db}&precision=s", expired
+            )
         cluster.sql("COMPACT")
-        assert cluster.sql("SELECT v FROM m", db=db) == [{"v": 1}], asked
+        assert cluster.sql("SELECT v FROM m", db=db) == [{"v": 1}], target

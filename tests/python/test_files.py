@@ -1,4 +1,4 @@
-"""What lies on disk: readable by others, named by the manifest, checked by doctor."""
+"""Data files are readable by other tools, listed in the manifest and verified by `doctor`."""
 
 import json
 import re
@@ -6,17 +6,23 @@ import shutil
 
 import duckdb
 
-from conftest import PROGRAM, Server
+from conftest import BINARY, Server
 
-SECOND = 1_780_000_000
+BASE_TIME_S = 1_780_000_000
 
 
 def write_mixed_rows(server):
-    """Rows over three days and two tables, with overwrites, missing fields, late rows and awkward names."""
+    """Writes rows that span three days and two tables.
+
+    They include overwrites, missing fields, late rows and names that need escaping.
+    """
     lines = []
     for i in range(3_000):
-        time = (SECOND + i * 97) * 10**9 + i
-        lines.append(f'phone,device_id=p-{i % 13},region=eu\\ {i % 3} battery={i % 100}.5,steps={i}i,big={2**63 + i}u,on={i % 2 == 0},note="n {i}" {time}')
+        time = (BASE_TIME_S + i * 97) * 10**9 + i
+        lines.append(
+            f"phone,device_id=p-{i % 13},region=eu\\ {i % 3} battery={i % 100}.5,steps={i}i,"
+            f'big={2**63 + i}u,on={i % 2 == 0},note="n {i}" {time}'
+        )
         if i % 5 == 0:
             lines.append(f"phone,device_id=p-{i % 13},region=eu\\ {i % 3} battery=0.25 {time}")
         if i % 7 == 0:
@@ -30,7 +36,7 @@ def write_mixed_rows(server):
     assert status == 204, body
 
 
-def files_of(server):
+def list_files(server):
     listed = server.run("inspect", "manifest", server.data_dir, "--format", "json")
     assert listed.returncode == 0, listed.stderr
     return json.loads(listed.stdout)
@@ -40,58 +46,80 @@ def as_comparable(rows):
     return sorted(tuple("" if v is None else repr(v) for v in row) for row in rows)
 
 
-def test_duckdb_reads_the_rows_that_sql_gives(server):
+def test_duckdb_reads_the_same_rows_from_the_files_as_sql_returns(server):
     write_mixed_rows(server)
     server.sql("COMPACT", db="home")
-    files = files_of(server)
+    files = list_files(server)
     for table in ["phone", "Smart TV"]:
-        paths = [file["path"] for file in files if file["database"] == "home" and file["table"] == table]
+        paths = [
+            file["path"] for file in files if file["database"] == "home" and file["table"] == table
+        ]
         paths = [path if path.startswith("/") else str(server.data_dir / path) for path in paths]
         assert paths, files
-        of_sql = server.sql(f'SELECT * FROM "{table}"', db="home")
-        columns = list(of_sql[0])
+        sql_rows = server.sql(f'SELECT * FROM "{table}"', db="home")
+        columns = list(sql_rows[0])
         source = "read_parquet(?, union_by_name = true, hive_partitioning = false)"
         relation = duckdb.connect().sql(f"SELECT * FROM {source}", params=[paths])
         assert sorted(relation.columns) == sorted(columns)
-        wanted = ", ".join('epoch_ns("time")' if column == "time" else f'"{column}"' for column in columns)
-        of_duckdb = duckdb.connect().sql(f"SELECT {wanted} FROM {source}", params=[paths]).fetchall()
+        projection = ", ".join(
+            'epoch_ns("time")' if column == "time" else f'"{column}"' for column in columns
+        )
+        duckdb_rows = (
+            duckdb.connect().sql(f"SELECT {projection} FROM {source}", params=[paths]).fetchall()
+        )
         in_ns = server.sql(f'SELECT cast(time AS BIGINT) AS ns, * FROM "{table}"', db="home")
         expected = [[row["ns"] if c == "time" else row.get(c) for c in columns] for row in in_ns]
-        assert len(of_duckdb) == len(of_sql)
-        assert as_comparable(of_duckdb) == as_comparable(expected)
-        assert sum(f["rows"] for f in files if f["database"] == "home" and f["table"] == table) == len(of_sql)
-    of_sql = server.sql("SELECT DISTINCT date_trunc('day', time) AS day FROM phone", db="home")
-    folders = {re.search(r"/day=([0-9-]+)/", f["path"])[1] for f in files if f["table"] == "phone"}
-    assert folders == {row["day"][:10] for row in of_sql}
+        assert len(duckdb_rows) == len(sql_rows)
+        assert as_comparable(duckdb_rows) == as_comparable(expected)
+        assert sum(
+            f["rows"] for f in files if f["database"] == "home" and f["table"] == table
+        ) == len(sql_rows)
+    sql_rows = server.sql("SELECT DISTINCT date_trunc('day', time) AS day FROM phone", db="home")
+    day_directories = {
+        re.search(r"/day=([0-9-]+)/", f["path"])[1] for f in files if f["table"] == "phone"
+    }
+    assert day_directories == {row["day"][:10] for row in sql_rows}
 
 
 def test_one_wide_line_does_not_widen_the_files_of_other_days(server):
     def flush(*days):
-        lines = [f"w,device_id=a {fields} {SECOND + day * 86_400}" for day, fields in enumerate(days)]
+        lines = [
+            f"w,device_id=a {fields} {BASE_TIME_S + day * 86_400}"
+            for day, fields in enumerate(days)
+        ]
         assert server.request("/write", "\n".join(lines), db="default", precision="s")[0] == 204
         server.sql("FLUSH")
 
     def widths():
-        return sorted(len(duckdb.read_parquet(str(server.data_dir / file["path"]), hive_partitioning=False).columns) for file in files_of(server))
+        return sorted(
+            len(
+                duckdb.read_parquet(
+                    str(server.data_dir / file["path"]), hive_partitioning=False
+                ).columns
+            )
+            for file in list_files(server)
+        )
 
     flush(",".join(f"f{i}=0" for i in range(200)), "f7=2,f8=2")
     flush("f7=1", "f8=3,f199=3")
     assert widths() == [5, 5, 202, 202]
     server.sql("COMPACT")
     assert widths() == [5, 202]
-    assert [list(row.values()) for row in server.sql("SELECT f0, f7, f8, f199 FROM w ORDER BY time")] == [[0, 1, 0, 0], [None, 2, 3, 3]]
+    assert [
+        list(row.values()) for row in server.sql("SELECT f0, f7, f8, f199 FROM w ORDER BY time")
+    ] == [[0, 1, 0, 0], [None, 2, 3, 3]]
 
 
 def test_files_of_a_dropped_table_are_not_listed_as_live(server):
     write_mixed_rows(server)
     server.sql("FLUSH", db="home")
     server.sql("DROP TABLE phone", db="home")
-    assert {file["table"] for file in files_of(server)} == {"Smart TV"}
+    assert {file["table"] for file in list_files(server)} == {"Smart TV"}
 
 
-def test_a_folder_leaves_with_its_last_file_and_comes_back_with_the_next(server):
+def test_directory_is_removed_with_its_last_file_and_recreated_for_the_next(server):
     for _ in range(2):
-        lines = "\n".join(f"w,device_id=a v=1 {SECOND + day * 86_400}" for day in range(3))
+        lines = "\n".join(f"w,device_id=a v=1 {BASE_TIME_S + day * 86_400}" for day in range(3))
         assert server.request("/write", lines, db="default", precision="s")[0] == 204
         server.sql("FLUSH")
         (late,) = server.data_dir.rglob("late")
@@ -99,10 +127,10 @@ def test_a_folder_leaves_with_its_last_file_and_comes_back_with_the_next(server)
         assert not late.exists()
 
 
-def test_doctor_finds_nothing_wrong_in_a_stopped_directory_and_a_flipped_bit_in_a_file(server):
+def test_doctor_accepts_a_cleanly_stopped_directory_and_detects_a_flipped_bit(server):
     write_mixed_rows(server)
     server.sql("FLUSH", db="home")
-    path = files_of(server)[0]["path"]
+    path = list_files(server)[0]["path"]
     path = server.data_dir / path
     assert server.stop() == 0
     healthy = server.run("doctor", server.data_dir)
@@ -110,64 +138,76 @@ def test_doctor_finds_nothing_wrong_in_a_stopped_directory_and_a_flipped_bit_in_
     content = bytearray(path.read_bytes())
     content[len(content) // 2] ^= 1
     path.write_bytes(content)
-    damaged = server.run("doctor", server.data_dir)
-    assert damaged.returncode == 1
-    assert path.name in damaged.stdout + damaged.stderr
+    corrupt = server.run("doctor", server.data_dir)
+    assert corrupt.returncode == 1
+    assert path.name in corrupt.stdout + corrupt.stderr
 
 
-def test_more_files_are_merged_than_the_process_may_have_open(tmp_path):
+def test_scan_merges_more_files_than_the_open_file_limit(tmp_path):
     limited = tmp_path / "limited"
-    limited.write_text(f'#!/bin/sh\nulimit -n 128 && exec "{PROGRAM}" "$@"\n')
+    limited.write_text(f'#!/bin/sh\nulimit -n 128 && exec "{BINARY}" "$@"\n')
     limited.chmod(0o755)
-    server = Server(tmp_path / "data", "--shards", 1, program=limited)
+    server = Server(tmp_path / "data", "--shards", 1, binary=limited)
     try:
         for day in range(150):
-            lines = "\n".join(f"w,device_id={device} v={day}i {SECOND + day * 86_400}" for device in "ab")
+            lines = "\n".join(
+                f"w,device_id={device} v={day}i {BASE_TIME_S + day * 86_400}" for device in "ab"
+            )
             assert server.request("/write", lines, db="default", precision="s")[0] == 204
             server.sql("FLUSH")
-        assert [row["v"] for row in server.sql("SELECT * FROM w ORDER BY device_id NULLS FIRST, time")] == 2 * list(range(150))
+        assert [
+            row["v"] for row in server.sql("SELECT * FROM w ORDER BY device_id NULLS FIRST, time")
+        ] == 2 * list(range(150))
     finally:
         server.kill()
 
 
-def without(part):
-    """Removes a file or a folder of a directory."""
+def remove_path(relative_path):
+    """Returns a function that removes a file or subdirectory from a data directory."""
+
     def remove(directory):
-        path = directory / part
+        path = directory / relative_path
         shutil.rmtree(path) if path.is_dir() else path.unlink()
         return path
+
     return remove
 
 
-def bad_slot(part):
-    """Flips a bit in the second slot of a log's hard state."""
+def corrupt_hard_state(relative_path):
+    """Returns a function that flips a bit in the second slot of a log's hard state."""
+
     def flip(directory):
-        path = directory / part / "hard_state"
+        path = directory / relative_path / "hard_state"
         content = bytearray(path.read_bytes())
         content[4096 + 70] ^= 1
         path.write_bytes(content)
         return path
+
     return flip
 
 
-def test_doctor_names_what_is_missing(server, tmp_path):
+def test_doctor_reports_the_missing_or_corrupt_path(server, tmp_path):
     write_mixed_rows(server)
     server.sql("FLUSH", db="home")
     assert server.stop() == 0
     assert server.run("doctor", server.data_dir).returncode == 0
-    damages = [
-        without("identity"),
-        without("meta"),
-        without("shards/0"),
-        without("shards/0/wal"),
-        without("shards/0/replica"),
-        without("shards/0/data/MANIFEST"),
-        bad_slot("shards/0/wal"),
-        bad_slot("meta/wal"),
+    corruptions = [
+        remove_path("identity"),
+        remove_path("meta"),
+        remove_path("shards/0"),
+        remove_path("shards/0/wal"),
+        remove_path("shards/0/replica"),
+        remove_path("shards/0/data/MANIFEST"),
+        corrupt_hard_state("shards/0/wal"),
+        corrupt_hard_state("meta/wal"),
     ]
-    for number, damage in enumerate(damages):
+    for number, corrupt in enumerate(corruptions):
         directory = tmp_path / f"copy-{number}"
         shutil.copytree(server.data_dir, directory)
-        path = damage(directory)
-        told = server.run("doctor", directory)
-        assert told.returncode == 1 and f"damaged  {path}" in told.stdout, (path, told.stdout, told.stderr)
+        path = corrupt(directory)
+        result = server.run("doctor", directory)
+        assert result.returncode == 1 and f"damaged  {path}" in result.stdout, (
+            path,
+            result.stdout,
+            result.stderr,
+        )

@@ -1,7 +1,9 @@
-"""The image of k8s/Dockerfile. buildah runs all of that file but the compiler, with no daemon and no registry.
+"""Tests of the image built by k8s/Dockerfile.
 
-The two images that it begins with are stood in for by files of this machine: in the first, `cargo` gives the program that
-these tests have; the second holds the libraries that the program loads, of those that the real one has.
+buildah runs every step of the Dockerfile except the compiler, without a daemon or a registry. Both
+base images are replaced by stubs made from local files. In the build image, `cargo` produces the
+binary under test. The runtime image contains the libraries that the binary loads, which are a
+subset of those in the real image.
 """
 
 import json
@@ -15,14 +17,30 @@ import tomllib
 
 import pytest
 
-from conftest import PROGRAM, Server
+from conftest import BINARY, Server
 
 REPOSITORY = pathlib.Path(__file__).parents[2]
-COMPILER, BASE = re.findall(r"^FROM (\S+)", (REPOSITORY / "k8s" / "Dockerfile").read_text(), re.MULTILINE)
-# All that distroless/cc-debian12 has: Debian's packages libc6, libssl3, libgcc-s1, libgomp1 and libstdc++6.
-LIBRARIES_OF_THE_BASE = {"ld-linux-x86-64.so.2", "ld-linux-aarch64.so.1", "libc.so.6", "libm.so.6", "libdl.so.2", "librt.so.1",
-                         "libpthread.so.0", "libresolv.so.2", "libssl.so.3", "libcrypto.so.3", "libgcc_s.so.1", "libgomp.so.1", "libstdc++.so.6"}
-CARGO = """#!/bin/sh
+BUILD_IMAGE, RUNTIME_IMAGE = re.findall(
+    r"^FROM (\S+)", (REPOSITORY / "k8s" / "Dockerfile").read_text(), re.MULTILINE
+)
+# The libraries in distroless/cc-debian12, from the Debian packages libc6, libssl3, libgcc-s1,
+# libgomp1 and libstdc++6.
+RUNTIME_LIBRARIES = {
+    "ld-linux-x86-64.so.2",
+    "ld-linux-aarch64.so.1",
+    "libc.so.6",
+    "libm.so.6",
+    "libdl.so.2",
+    "librt.so.1",
+    "libpthread.so.0",
+    "libresolv.so.2",
+    "libssl.so.3",
+    "libcrypto.so.3",
+    "libgcc_s.so.1",
+    "libgomp.so.1",
+    "libstdc++.so.6",
+}
+CARGO_STUB = """#!/bin/sh
 set -e
 test -e Cargo.lock
 mkdir -p target/release
@@ -30,68 +48,109 @@ ln -sf /given target/release/alluvium
 """
 
 
-def libraries(program):
-    told = subprocess.run(["ldd", program], capture_output=True, text=True, check=True).stdout
-    return [pathlib.Path(path) for path in re.findall(r"(/\S+) \(0x", told)]
+def libraries(binary):
+    output = subprocess.run(["ldd", binary], capture_output=True, text=True, check=True).stdout
+    return [pathlib.Path(path) for path in re.findall(r"(/\S+) \(0x", output)]
 
 
-def lay(root, *files):
-    """Copies files of this machine to where they are, seen from another root."""
+def copy_into(root, *files):
+    """Copies local files to the same absolute paths under `root`."""
     for file in files:
-        place = root / file.relative_to("/")
-        place.parent.mkdir(parents=True, exist_ok=True)
-        shutil.copy(file, place)
+        destination = root / file.relative_to("/")
+        destination.parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(file, destination)
 
 
-def test_the_image_is_compiled_by_our_rust_on_the_debian_that_it_runs_on():
-    version = tomllib.loads((REPOSITORY / "Cargo.toml").read_text())["workspace"]["package"]["rust-version"]
-    assert COMPILER == f"docker.io/library/rust:{version}-bookworm"
-    assert BASE.startswith("gcr.io/distroless/cc-debian12")
+def test_image_is_compiled_with_the_workspace_rust_version_on_its_runtime_debian():
+    version = tomllib.loads((REPOSITORY / "Cargo.toml").read_text())["workspace"]["package"][
+        "rust-version"
+    ]
+    assert BUILD_IMAGE == f"docker.io/library/rust:{version}-bookworm"
+    assert RUNTIME_IMAGE.startswith("gcr.io/distroless/cc-debian12")
 
 
-def test_the_image_has_every_library_of_the_program():
-    assert {path.name for path in libraries(PROGRAM)} <= LIBRARIES_OF_THE_BASE
+def test_image_has_every_library_the_binary_needs():
+    assert {path.name for path in libraries(BINARY)} <= RUNTIME_LIBRARIES
 
 
-@pytest.mark.skipif(not shutil.which("buildah") or os.getuid() != 0, reason="needs root and buildah (Debian's package buildah)")
-def test_the_image_is_built_and_runs_a_node_that_is_not_root(tmp_path):
-    store = ["buildah", "--storage-driver", "vfs", "--root", str(tmp_path / "images"), "--runroot", str(tmp_path / "run")]
+@pytest.mark.skipif(
+    not shutil.which("buildah") or os.getuid() != 0,
+    reason="needs root and buildah (Debian's package buildah)",
+)
+def test_image_builds_and_runs_a_node_as_non_root(tmp_path):
+    buildah_command = [
+        "buildah",
+        "--storage-driver",
+        "vfs",
+        "--root",
+        str(tmp_path / "images"),
+        "--runroot",
+        str(tmp_path / "run"),
+    ]
 
     def buildah(*arguments):
-        # Its caches, which the Dockerfile asks for, are those of this test alone.
-        done = subprocess.run([*store, *map(str, arguments)], cwd=REPOSITORY, env=os.environ | {"TMPDIR": str(tmp_path)},
-                              capture_output=True, text=True)
-        assert done.returncode == 0, done.stdout + done.stderr
-        return done.stdout.strip()
+        # TMPDIR keeps the Dockerfile's cache mounts private to this test.
+        result = subprocess.run(
+            [*buildah_command, *map(str, arguments)],
+            cwd=REPOSITORY,
+            env=os.environ | {"TMPDIR": str(tmp_path)},
+            capture_output=True,
+            text=True,
+        )
+        assert result.returncode == 0, result.stdout + result.stderr
+        return result.stdout.strip()
 
-    def stand_in(name, root):
+    def create_stub_image(name, root):
         container = buildah("from", "scratch")
         buildah("copy", container, root, "/")
         buildah("config", "--env", "PATH=/usr/local/cargo/bin:/usr/bin:/bin", container)
         buildah("commit", "--rm", container, name)
 
-    for tool in [pathlib.Path("/bin/sh"), *(pathlib.Path(shutil.which(name)) for name in ["mkdir", "ln", "strip"])]:
-        lay(tmp_path / "compiler", tool, *libraries(tool))
+    for tool in [
+        pathlib.Path("/bin/sh"),
+        *(pathlib.Path(shutil.which(name)) for name in ["mkdir", "ln", "strip"]),
+    ]:
+        copy_into(tmp_path / "compiler", tool, *libraries(tool))
     cargo = tmp_path / "compiler" / "usr" / "local" / "cargo" / "bin" / "cargo"
     cargo.parent.mkdir(parents=True)
-    cargo.write_text(CARGO)
+    cargo.write_text(CARGO_STUB)
     cargo.chmod(0o755)
-    lay(tmp_path / "base", *libraries(PROGRAM))
+    copy_into(tmp_path / "base", *libraries(BINARY))
     try:
-        stand_in(COMPILER, tmp_path / "compiler")
-        stand_in(BASE, tmp_path / "base")
-        given = f"{pathlib.Path(PROGRAM).resolve()}:/given:ro"
-        buildah("bud", "--isolation", "chroot", "--pull-never", "--volume", given, "--file", "k8s/Dockerfile", "--tag", "alluvium", ".")
+        create_stub_image(BUILD_IMAGE, tmp_path / "compiler")
+        create_stub_image(RUNTIME_IMAGE, tmp_path / "base")
+        volume = f"{pathlib.Path(BINARY).resolve()}:/given:ro"
+        buildah(
+            "bud",
+            "--isolation",
+            "chroot",
+            "--pull-never",
+            "--volume",
+            volume,
+            "--file",
+            "k8s/Dockerfile",
+            "--tag",
+            "alluvium",
+            ".",
+        )
         settings = json.loads(buildah("inspect", "--type", "image", "alluvium"))["OCIv1"]["config"]
         assert settings["Cmd"] == ["serve"]
 
         container = buildah("from", "--pull-never", "alluvium")
-        program = tmp_path / "alluvium"
-        command = [*store, "run", "--isolation", "chroot", container, "--", *settings["Entrypoint"]]
-        program.write_text(f'#!/bin/sh\nexec {shlex.join(command)} "$@"\n')
-        program.chmod(0o755)
-        # In the folder where the image begins, as no other is named.
-        server = Server("data", program=program)
+        binary = tmp_path / "alluvium"
+        command = [
+            *buildah_command,
+            "run",
+            "--isolation",
+            "chroot",
+            container,
+            "--",
+            *settings["Entrypoint"],
+        ]
+        binary.write_text(f'#!/bin/sh\nexec {shlex.join(command)} "$@"\n')
+        binary.chmod(0o755)
+        # A relative path, so the data goes to the image's working directory.
+        server = Server("data", binary=binary)
         try:
             assert server.request("/ready")[0] == 200
             assert server.request("/write", "m,device_id=a v=1 1")[0] == 204

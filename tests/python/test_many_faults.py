@@ -1,4 +1,7 @@
-"""A real cluster to which everything happens at once, while its shards are moved and split: no answer is wrong, and afterwards it is whole."""
+"""Injects all kinds of faults at once into a real cluster while shards are moved and split.
+
+Every query result must be correct, and the cluster must recover fully afterwards.
+"""
 
 import collections
 import contextlib
@@ -12,79 +15,121 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import loop_disk
-from dev_cluster import PATIENCE_S, PROGRAM
-from hosted_cluster import hosted, of_role
+from dev_cluster import TIMEOUT_S, BINARY
+from netns_cluster import create_cluster, nodes_with_role
 from network import CUT, Link
-from witness import chance, rounds
+from history_checker import seeded_rng, rounds
 
-# One storage node more than a shard has replicas: so there is one to move to.
-NODES = ["storage-1", "storage-2", "storage-3", "storage-4", "ingest-1", "ingest-2", "query-1", "query-2"]
-BAD_LINKS = [CUT, CUT, Link(lost=0.3), Link(delay_s=0.3), Link(doubled=0.3, jitter_s=1)]
+# One more storage node than the replication factor, so that a move always has a target.
+NODES = [
+    "storage-1",
+    "storage-2",
+    "storage-3",
+    "storage-4",
+    "ingest-1",
+    "ingest-2",
+    "query-1",
+    "query-2",
+]
+FAULTY_LINKS = [
+    CUT,
+    CUT,
+    Link(loss_rate=0.3),
+    Link(delay_s=0.3),
+    Link(duplicate_rate=0.3, jitter_s=1),
+]
 DAY_S = 86_400
-CLOCKS_S = [0, 3, -3, 2 * DAY_S, -2 * DAY_S, 400 * DAY_S, -400 * DAY_S]
-FAULTS_A_ROUND = 12
-# The devices of the witness fill no more.
+CLOCK_OFFSETS_S = [0, 3, -3, 2 * DAY_S, -2 * DAY_S, 400 * DAY_S, -400 * DAY_S]
+FAULTS_PER_ROUND = 12
+# The history checker has too few devices to fill more shards.
 MAX_SHARDS = 8
-# A node that has handed over is given nothing for so long: a move to it waits.
-RESTS_S = 60
-# Of a table that is made meanwhile.
+# A node is cordoned for this long after it transfers leadership. A move to it waits until then.
+CORDON_S = 60
+# Number of devices in each table created during the test.
 DEVICES = 20
 
 
 class Nemesis:
-    """Makes faults, which last until `mend`, and asks for changes without waiting for them."""
+    """Injects faults, which last until `recover`, and requests cluster changes asynchronously."""
 
     def __init__(self, cluster, disks, rng, pool):
         self.cluster, self.disks, self.rng, self.pool = cluster, disks, rng, pool
-        self.hanging, self.asked, self.made = set(), [], collections.Counter()
+        self.hanging, self.pending, self.action_counts = set(), [], collections.Counter()
         self.shards = len(cluster.status()["shards"])
         self.schema_changes = []
 
-    def strike(self):
-        faults = [self.spoil_links, self.cut_in_two, self.heal, self.kill, self.hang, self.revive, self.revive, self.set_clock]
-        changes = [self.move, self.move, self.split, self.drain, self.hand_over, self.flush, self.change_schema, self.change_schema]
-        step = self.rng.choice(faults + changes)
-        self.made[step.__name__] += 1
-        print(step.__name__, step() or "")
+    def inject(self):
+        faults = [
+            self.degrade_links,
+            self.partition,
+            self.heal,
+            self.kill,
+            self.hang,
+            self.revive,
+            self.revive,
+            self.set_clock_offset,
+        ]
+        changes = [
+            self.move,
+            self.move,
+            self.split,
+            self.drain,
+            self.transfer_leadership,
+            self.flush,
+            self.change_schema,
+            self.change_schema,
+        ]
+        action = self.rng.choice(faults + changes)
+        self.action_counts[action.__name__] += 1
+        print(action.__name__, action() or "")
 
-    def mend(self):
+    def recover(self):
         self.heal()
         while self.revive():
             pass
-        for what, answer in self.asked:
-            answer = answer.result()
-            # What cannot be done now is refused, or is to be asked again.
-            assert answer is None or answer[0] in (200, 202, 204, 400, 409, 503), f"{what}: {answer}"
-        self.asked.clear()
+        for request, response in self.pending:
+            response = response.result()
+            # A change that is not possible right now is rejected or fails with a retryable error.
+            assert response is None or response[0] in (200, 202, 204, 400, 409, 503), (
+                f"{request}: {response}"
+            )
+        self.pending.clear()
 
     def lose_disk(self):
-        """The node comes back empty."""
-        node = self.rng.choice(self.cluster.of_role("storage"))
+        """Kills a storage node and wipes its disk, so that it restarts empty."""
+        node = self.rng.choice(self.cluster.nodes_with_role("storage"))
         self.cluster.kill(node)
-        for path in (self.cluster.folder / node).iterdir():
+        for path in (self.cluster.directory / node).iterdir():
             shutil.rmtree(path) if path.is_dir() else path.unlink()
-        self.made["lose_disk"] += 1
+        self.action_counts["lose_disk"] += 1
         print("lose_disk", node)
 
-    def spoil_links(self):
-        share = self.rng.uniform(0.05, 0.3)
-        self.cluster.network.links = {pair: self.rng.choice(BAD_LINKS) for pair in itertools.permutations(NODES, 2) if self.rng.random() < share}
+    def degrade_links(self):
+        fraction = self.rng.uniform(0.05, 0.3)
+        self.cluster.network.links = {
+            pair: self.rng.choice(FAULTY_LINKS)
+            for pair in itertools.permutations(NODES, 2)
+            if self.rng.random() < fraction
+        }
 
-    def cut_in_two(self):
-        few = self.rng.sample(NODES, self.rng.randint(1, 4))
-        self.cluster.partition(few, [node for node in NODES if node not in few])
-        return few
+    def partition(self):
+        isolated = self.rng.sample(NODES, self.rng.randint(1, 4))
+        self.cluster.partition(isolated, [node for node in NODES if node not in isolated])
+        return isolated
 
     def heal(self):
         self.cluster.heal()
 
-    def victim(self):
-        """A storage node more often than another."""
+    def pick_victim(self):
+        """Picks a running node, with a bias towards storage nodes."""
         running = [node for node in NODES if node in self.cluster.processes] or [None]
-        return self.rng.choice(running + 2 * [node for node in self.cluster.of_role("storage") if node in running])
+        return self.rng.choice(
+            running
+            + 2 * [node for node in self.cluster.nodes_with_role("storage") if node in running]
+        )
 
     def kill(self):
-        if node := self.victim():
+        if node := self.pick_victim():
             self.cluster.kill(node)
             self.hanging.discard(node)
             if node in self.disks and self.rng.random() < 0.7:
@@ -92,13 +137,16 @@ class Nemesis:
         return node
 
     def hang(self):
-        if node := self.victim():
+        if node := self.pick_victim():
             self.cluster.processes[node].send_signal(signal.SIGSTOP)
             self.hanging.add(node)
         return node
 
     def revive(self):
-        node = self.rng.choice([node for node in NODES if node in self.hanging or node not in self.cluster.processes] or [None])
+        node = self.rng.choice(
+            [node for node in NODES if node in self.hanging or node not in self.cluster.processes]
+            or [None]
+        )
         if node in self.hanging:
             self.cluster.processes[node].send_signal(signal.SIGCONT)
             self.hanging.remove(node)
@@ -106,114 +154,186 @@ class Nemesis:
             self.cluster.start_node(node)
         return node
 
-    def set_clock(self):
-        node, off_s = self.rng.choice(NODES), self.rng.choice(CLOCKS_S)
-        self.cluster.set_clock(node, off_s)
-        return node, off_s
+    def set_clock_offset(self):
+        node, offset_s = self.rng.choice(NODES), self.rng.choice(CLOCK_OFFSETS_S)
+        self.cluster.set_clock_offset(node, offset_s)
+        return node, offset_s
 
-    def ask(self, role, path, body):
-        what = (self.rng.choice(self.cluster.of_role(role)), path, body if isinstance(body, str) else json.dumps(body))
-        self.asked.append((what, self.pool.submit(self.cluster.ask, *what, 10)))
-        return what
+    def submit_request(self, role, path, body):
+        request = (
+            self.rng.choice(self.cluster.nodes_with_role(role)),
+            path,
+            body if isinstance(body, str) else json.dumps(body),
+        )
+        self.pending.append((request, self.pool.submit(self.cluster.request, *request, 10)))
+        return request
 
     def move(self):
-        return self.ask("query", "/cluster/v1/move", {"shard": self.rng.randrange(self.shards), "to": self.rng.choice(self.cluster.of_role("storage"))})
+        return self.submit_request(
+            "query",
+            "/cluster/v1/move",
+            {
+                "shard": self.rng.randrange(self.shards),
+                "to": self.rng.choice(self.cluster.nodes_with_role("storage")),
+            },
+        )
 
     def split(self):
-        return self.ask("query", "/cluster/v1/split", {"shard": self.rng.randrange(self.shards)}) if self.shards < MAX_SHARDS else self.move()
+        return (
+            self.submit_request(
+                "query", "/cluster/v1/split", {"shard": self.rng.randrange(self.shards)}
+            )
+            if self.shards < MAX_SHARDS
+            else self.move()
+        )
 
     def drain(self):
-        return self.ask("query", "/cluster/v1/drain", {"node": self.rng.choice(self.cluster.of_role("storage")), "stop": self.rng.random() < 0.5})
+        return self.submit_request(
+            "query",
+            "/cluster/v1/drain",
+            {
+                "node": self.rng.choice(self.cluster.nodes_with_role("storage")),
+                "stop": self.rng.random() < 0.5,
+            },
+        )
 
-    def hand_over(self):
-        return self.ask("storage", "/cluster/v1/hand_over", {"timeout_ms": 2_000})
+    def transfer_leadership(self):
+        return self.submit_request("storage", "/cluster/v1/hand_over", {"timeout_ms": 2_000})
 
     def change_schema(self):
-        table, nodes = f"t{len(self.schema_changes)}", [self.rng.choice(self.cluster.of_role(role)) for role in ("ingest", "ingest", "query")]
-        self.schema_changes.append(self.pool.submit(make_table, self.cluster, table, *nodes, is_dropped=self.rng.random() < 0.5))
+        table, nodes = (
+            f"t{len(self.schema_changes)}",
+            [
+                self.rng.choice(self.cluster.nodes_with_role(role))
+                for role in ("ingest", "ingest", "query")
+            ],
+        )
+        self.schema_changes.append(
+            self.pool.submit(
+                create_table, self.cluster, table, *nodes, should_drop=self.rng.random() < 0.5
+            )
+        )
         return table
 
     def flush(self):
-        return self.ask("query", "/sql", self.rng.choice(["FLUSH", "COMPACT"]))
+        return self.submit_request("query", "/sql", self.rng.choice(["FLUSH", "COMPACT"]))
 
 
-def make_table(cluster, table, first, second, asked, is_dropped):
-    """Makes a table, gives it another column and perhaps drops it. Gives its name and what is known of it afterwards, if anything."""
-    def is_answered(expected, *request):
-        # The same is not sent twice: what was not answered may still happen.
-        answer = cluster.ask(*request, 20)
-        assert answer is None or answer[0] in (expected, 503), f"{request}: {answer}"
-        return answer is not None and answer[0] == expected
+def create_table(cluster, table, first, second, query_node, should_drop):
+    """Creates a table, adds a column and optionally drops the table.
+
+    Returns the table name and its expected state, which is None if the outcome is unknown.
+    """
+
+    def succeeds(expected, *request):
+        # Do not retry: a request that got no response may still take effect.
+        response = cluster.request(*request, 20)
+        assert response is None or response[0] in (expected, 503), f"{request}: {response}"
+        return response is not None and response[0] == expected
 
     for node, field in [(first, "a"), (second, "b")]:
-        if not is_answered(204, node, "/write?db=default", "".join(f"{table},device_id=d{n} {field}=1i 1\n" for n in range(DEVICES))):
+        if not succeeds(
+            204,
+            node,
+            "/write?db=default",
+            "".join(f"{table},device_id=d{n} {field}=1i 1\n" for n in range(DEVICES)),
+        ):
             return table, None
-    if not is_dropped:
-        return table, "kept"
-    return table, "dropped" if is_answered(200, asked, "/sql", f"DROP TABLE {table}") else None
+    if not should_drop:
+        return table, "exists"
+    return table, "dropped" if succeeds(200, query_node, "/sql", f"DROP TABLE {table}") else None
 
 
-def check_tables(cluster, known):
-    for node in cluster.of_role("query"):
-        there = {row["table"] for row in cluster.sql("SHOW TABLES", node)}
-        assert not [table for table, state in known if state == "dropped" and table in there], node
-        for table in [table for table, state in known if state == "kept"]:
-            assert cluster.sql(f"SELECT count(*) AS n, sum(a + b) AS sum FROM {table}", node) == [{"n": DEVICES, "sum": 2 * DEVICES}], (node, table)
+def check_tables(cluster, expected_states):
+    for node in cluster.nodes_with_role("query"):
+        existing = {row["table"] for row in cluster.sql("SHOW TABLES", node)}
+        assert not [
+            table for table, state in expected_states if state == "dropped" and table in existing
+        ], node
+        for table in [table for table, state in expected_states if state == "exists"]:
+            assert cluster.sql(f"SELECT count(*) AS n, sum(a + b) AS sum FROM {table}", node) == [
+                {"n": DEVICES, "sum": 2 * DEVICES}
+            ], (node, table)
 
 
-def is_whole(status):
-    there = {node["name"] for node in status["nodes"] if node["answers"]}
-    shards_are = all(s["leader"] and sorted(s["replicas"]) == sorted(s["placed"]) and not s.get("stopped") for s in status["shards"])
-    return shards_are and there == set(NODES) and not status.get("undecided")
+def is_healthy(status):
+    responsive = {node["name"] for node in status["nodes"] if node["answers"]}
+    shards_healthy = all(
+        s["leader"] and sorted(s["replicas"]) == sorted(s["placed"]) and not s.get("stopped")
+        for s in status["shards"]
+    )
+    return shards_healthy and responsive == set(NODES) and not status.get("undecided")
 
 
 def settle(cluster):
-    """Waits until all that was begun has ended, and no node is drained any more."""
-    for node in cluster.of_role("storage"):
-        cluster.until(lambda a: a[0] == 202, "query-1", "/cluster/v1/drain", json.dumps({"node": node, "stop": True}))
+    """Cancels all drains and waits until every started operation has finished."""
+    for node in cluster.nodes_with_role("storage"):
+        cluster.request_until(
+            lambda a: a[0] == 202,
+            "query-1",
+            "/cluster/v1/drain",
+            json.dumps({"node": node, "stop": True}),
+        )
     running = "SELECT * FROM system.moves WHERE state = 'running'"
-    cluster.until(lambda a: a == (200, "[]"), "query-1", "/sql?format=json", running, patience_s=RESTS_S + 2 * PATIENCE_S)
-    return cluster.status(once=is_whole)
+    cluster.request_until(
+        lambda a: a == (200, "[]"),
+        "query-1",
+        "/sql?format=json",
+        running,
+        timeout_s=CORDON_S + 2 * TIMEOUT_S,
+    )
+    return cluster.status(condition=is_healthy)
 
 
 @pytest.fixture
 def disks(tmp_path):
-    """By storage node: one that can lose its power, where this machine has such."""
-    made = {}
-    with contextlib.suppress(loop_disk.Unable):
-        for node in of_role("storage", NODES):
-            made[node] = loop_disk.LoopDisk(tmp_path / node, "ext4", 8 << 30)
-    yield made
-    for disk in made.values():
+    """A loop disk that supports power loss for each storage node, if this machine allows it."""
+    by_node = {}
+    with contextlib.suppress(loop_disk.UnsupportedError):
+        for node in nodes_with_role("storage", NODES):
+            by_node[node] = loop_disk.LoopDisk(tmp_path / node, "ext4", 8 << 30)
+    yield by_node
+    for disk in by_node.values():
         disk.close()
 
 
 @pytest.mark.parametrize("replicas", [3, 1])
-def test_no_answer_is_wrong_whatever_happens_together_and_all_that_was_begun_ends(tmp_path, disks, replicas):
-    rng = chance()
-    with hosted(tmp_path, NODES, replicas=replicas) as cluster, ThreadPoolExecutor(FAULTS_A_ROUND) as pool:
+def test_results_stay_correct_under_combined_faults_and_all_operations_finish(
+    tmp_path, disks, replicas
+):
+    rng = seeded_rng()
+    with (
+        create_cluster(tmp_path, NODES, replicas=replicas) as cluster,
+        ThreadPoolExecutor(FAULTS_PER_ROUND) as pool,
+    ):
         cluster.start()
         nemesis = Nemesis(cluster, disks, rng, pool)
-        with cluster.witness(rng) as witness:
-            witness.wait()
+        with cluster.create_checker(rng) as checker:
+            checker.wait()
             for number in rounds(2):
-                # One disk at a time is all that three replicas bear.
+                # Three replicas tolerate the loss of only one disk at a time.
                 if replicas == 3 and number % 4 == 1:
                     settle(cluster)
                     nemesis.lose_disk()
-                for _ in range(FAULTS_A_ROUND):
-                    nemesis.strike()
-                    # How long it is until the next: nothing need happen meanwhile that could be waited for.
-                    witness.ended.wait(rng.choice([0.02, 0.2, 2]) * rng.random())
-                nemesis.mend()
-                print(f"all went on after {witness.wait():.1f} s")
+                for _ in range(FAULTS_PER_ROUND):
+                    nemesis.inject()
+                    # Delay until the next fault. There is no condition to wait for instead.
+                    checker.stopped.wait(rng.choice([0.02, 0.2, 2]) * rng.random())
+                nemesis.recover()
+                print(f"all clients resumed after {checker.wait():.1f} s")
                 nemesis.shards = len(cluster.status()["shards"])
             tables = [change.result() for change in nemesis.schema_changes]
             settle(cluster)
-            witness.wait()
+            checker.wait()
         check_tables(cluster, tables)
-        print(dict(nemesis.made), collections.Counter(state for _, state in tables), cluster.sql("SELECT kind, state, count(*) AS n FROM system.moves GROUP BY 1, 2"))
-        assert not cluster.trouble()
-    for node in cluster.of_role("storage"):
-        doctor = subprocess.run([PROGRAM, "doctor", tmp_path / node], capture_output=True, text=True, timeout=PATIENCE_S)
+        print(
+            dict(nemesis.action_counts),
+            collections.Counter(state for _, state in tables),
+            cluster.sql("SELECT kind, state, count(*) AS n FROM system.moves GROUP BY 1, 2"),
+        )
+        assert not cluster.find_errors()
+    for node in cluster.nodes_with_role("storage"):
+        doctor = subprocess.run(
+            [BINARY, "doctor", tmp_path / node], capture_output=True, text=True, timeout=TIMEOUT_S
+        )
         assert doctor.returncode == 0, doctor.stdout + doctor.stderr

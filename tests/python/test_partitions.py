@@ -1,4 +1,7 @@
-"""A real cluster whose network is cut or bad: the side with most of the replicas goes on, no other side acknowledges anything."""
+"""Tests of a real cluster with a partitioned or degraded network.
+
+The side with a quorum of replicas stays available, and no other side acknowledges any write.
+"""
 
 import itertools
 import json
@@ -6,27 +9,29 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from hosted_cluster import NODES, ROLES, hosted, of_role
+from netns_cluster import NODES, ROLES, create_cluster, nodes_with_role
 from network import CUT, Link
-from witness import chance, rounds
+from history_checker import seeded_rng, rounds
 
 
 @pytest.fixture
 def cluster(tmp_path):
-    with hosted(tmp_path) as one:
-        one.start()
-        yield one
+    with create_cluster(tmp_path) as cluster:
+        cluster.start()
+        yield cluster
 
 
 def lines(numbers):
     return "".join(f"m,device_id=d{n % 20} v={n}i {n}\n" for n in numbers)
 
 
-def found(cluster, node):
-    """All values that a query finds, each once."""
-    answer = cluster.until(lambda a: a[0] == 200, node, "/sql?format=json", "SELECT v FROM m ORDER BY v")
-    values = [row["v"] for row in json.loads(answer[1])]
-    assert len(values) == len(set(values)), "rows are doubled"
+def read_values(cluster, node):
+    """Returns all values that a query on `node` finds, and checks that none is duplicated."""
+    response = cluster.request_until(
+        lambda a: a[0] == 200, node, "/sql?format=json", "SELECT v FROM m ORDER BY v"
+    )
+    values = [row["v"] for row in json.loads(response[1])]
+    assert len(values) == len(set(values)), "duplicate rows"
     return set(values)
 
 
@@ -34,117 +39,156 @@ def leaders(cluster, node):
     return [shard["leader"] for shard in cluster.status(node)["shards"]]
 
 
-def test_only_the_side_with_a_majority_writes_and_nothing_is_lost(cluster):
-    kept, tried = set(), set()
+def test_only_the_side_with_a_quorum_accepts_writes_and_nothing_is_lost(cluster):
+    acknowledged, attempted = set(), set()
 
     def write(node, numbers):
-        """Whether the node acknowledged them."""
-        tried.update(numbers)
-        answer = cluster.ask(node, "/write?db=default", lines(numbers))
-        if answer and answer[0] == 204:
-            kept.update(numbers)
+        """Writes `numbers` and returns whether the node acknowledged them."""
+        attempted.update(numbers)
+        response = cluster.request(node, "/write?db=default", lines(numbers))
+        if response and response[0] == 204:
+            acknowledged.update(numbers)
             return True
-        assert answer is None or answer[0] == 503, answer
+        assert response is None or response[0] == 503, response
         return False
 
-    def write_until_kept(node, numbers):
-        cluster.until(lambda _: write(node, numbers), node, "/ping")
+    def write_until_acknowledged(node, numbers):
+        cluster.request_until(lambda _: write(node, numbers), node, "/ping")
 
-    write_until_kept("ingest-1", range(100))
-    assert found(cluster, "query-1") == kept
+    write_until_acknowledged("ingest-1", range(100))
+    assert read_values(cluster, "query-1") == acknowledged
 
-    # A leader is cut off, with a node of each other role beside it.
-    lonely = leaders(cluster, "query-2")[0]
-    few = [lonely, "ingest-1", "query-1"]
-    many = [name for name in NODES if name not in few]
-    cluster.partition(many, few)
-    write_until_kept("ingest-2", range(100, 200))
-    assert found(cluster, "query-2") == kept
-    assert lonely not in leaders(cluster, "query-3")
-    # Whoever asks in vain waits for a few elections: all at once.
+    # Isolate a leader together with one ingest node and one query node.
+    isolated = leaders(cluster, "query-2")[0]
+    minority = [isolated, "ingest-1", "query-1"]
+    majority = [name for name in NODES if name not in minority]
+    cluster.partition(majority, minority)
+    write_until_acknowledged("ingest-2", range(100, 200))
+    assert read_values(cluster, "query-2") == acknowledged
+    assert isolated not in leaders(cluster, "query-3")
+    # Each failing request waits for several elections, so send them concurrently.
     with ThreadPoolExecutor() as pool:
         written = pool.submit(write, "ingest-1", range(200, 300))
-        asked = pool.submit(cluster.ask, "query-1", "/sql?format=json", "SELECT count(*) FROM m")
-        # No shard is read for these, and the few have not heard of the new table.
-        cluster.until(lambda a: a[0] == 204, "ingest-2", "/write?db=default", "newer,device_id=d v=1i 1")
-        lists = [pool.submit(cluster.ask, "query-1", "/sql", "SHOW TABLES"),
-                 pool.submit(cluster.ask, "query-1", "/sql", "SHOW COLUMNS FROM newer"),
-                 pool.submit(cluster.ask, "ingest-1", "/query?q=SHOW+MEASUREMENTS")]
-        write_until_kept("ingest-3", range(300, 400))
-        assert not written.result(), "a minority has acknowledged"
-        assert asked.result()[0] == 503
-        assert [one.result()[0] for one in lists] == [503] * 3
-    assert cluster.ask("query-1", "/sql?consistency=stale", "SHOW TABLES")[0] == 200
-    assert cluster.ask("ingest-1", "/query?q=SHOW+DATABASES")[0] == 200, "clients connect by it"
+        queried = pool.submit(
+            cluster.request, "query-1", "/sql?format=json", "SELECT count(*) FROM m"
+        )
+        # These statements read no shard, and the minority does not know about the new table.
+        cluster.request_until(
+            lambda a: a[0] == 204, "ingest-2", "/write?db=default", "newer,device_id=d v=1i 1"
+        )
+        listings = [
+            pool.submit(cluster.request, "query-1", "/sql", "SHOW TABLES"),
+            pool.submit(cluster.request, "query-1", "/sql", "SHOW COLUMNS FROM newer"),
+            pool.submit(cluster.request, "ingest-1", "/query?q=SHOW+MEASUREMENTS"),
+        ]
+        write_until_acknowledged("ingest-3", range(300, 400))
+        assert not written.result(), "the minority acknowledged a write"
+        assert queried.result()[0] == 503
+        assert [future.result()[0] for future in listings] == [503] * 3
+    assert cluster.request("query-1", "/sql?consistency=stale", "SHOW TABLES")[0] == 200
+    assert cluster.request("ingest-1", "/query?q=SHOW+DATABASES")[0] == 200, (
+        "clients need this statement to connect"
+    )
     cluster.heal()
-    write_until_kept("ingest-1", range(400, 500))
+    write_until_acknowledged("ingest-1", range(400, 500))
     for node in ["query-1", "query-2"]:
-        assert kept <= found(cluster, node) <= tried, node
+        assert acknowledged <= read_values(cluster, node) <= attempted, node
 
-    # No side has a majority: nobody acknowledges, nobody answers, and afterwards all is as before.
+    # No side has a quorum: all writes and queries fail, and the cluster recovers after healing.
     cluster.partition(*([f"{role}-{number}" for role in ROLES] for number in (1, 2, 3)))
     with ThreadPoolExecutor() as pool:
-        asked = pool.submit(cluster.ask, "query-2", "/sql?format=json", "SELECT count(*) FROM m")
-        written = [pool.submit(write, f"ingest-{n}", range(400 + 100 * n, 500 + 100 * n)) for n in (1, 2, 3)]
-        assert not any(one.result() for one in written), "nobody has a majority"
-        assert asked.result()[0] == 503
+        queried = pool.submit(
+            cluster.request, "query-2", "/sql?format=json", "SELECT count(*) FROM m"
+        )
+        written = [
+            pool.submit(write, f"ingest-{n}", range(400 + 100 * n, 500 + 100 * n))
+            for n in (1, 2, 3)
+        ]
+        assert not any(future.result() for future in written), (
+            "a write was acknowledged without a quorum"
+        )
+        assert queried.result()[0] == 503
     cluster.heal()
     for number in (1, 2, 3):
-        write_until_kept(f"ingest-{number}", range(700 + 100 * number, 800 + 100 * number))
+        write_until_acknowledged(f"ingest-{number}", range(700 + 100 * number, 800 + 100 * number))
     for node in ["query-1", "query-2", "query-3"]:
-        assert kept <= found(cluster, node) <= tried, node
-    assert len(kept) >= 100 * 7
+        assert acknowledged <= read_values(cluster, node) <= attempted, node
+    assert len(acknowledged) >= 100 * 7
 
 
-def both_ways(one, others, link=CUT):
-    return {pair: link for other in others if other != one for pair in [(one, other), (other, one)]}
+def bidirectional(node, others, link=CUT):
+    return {
+        pair: link for other in others if other != node for pair in [(node, other), (other, node)]
+    }
 
 
-def everywhere(link):
+def all_links(link):
     return dict.fromkeys(itertools.permutations(NODES, 2), link)
 
 
-# By a leader and another storage node: the links that are not whole. With each, a majority is left that everybody reaches.
-BEARABLE = {
-    "a leader hears nobody": lambda leader, _: {(node, leader): CUT for node in NODES},
-    "nobody hears a leader": lambda leader, _: {(leader, node): CUT for node in NODES},
-    "a leader is cut off from the storage nodes only": lambda leader, _: both_ways(leader, of_role("storage")),
-    "two storage nodes do not hear each other": lambda leader, other: both_ways(leader, [other]),
-    "a storage node does not hear a leader": lambda leader, other: {(leader, other): CUT},
-    "a leader loses a third of its packets": lambda leader, _: both_ways(leader, NODES, Link(lost=0.3)),
-    "a leader is far away": lambda leader, _: both_ways(leader, NODES, Link(delay_s=0.2)),
-    "all lose packets": lambda *_: everywhere(Link(lost=0.02)),
-    "packets are late, doubled and out of order": lambda *_: everywhere(Link(doubled=0.1, delay_s=0.005, jitter_s=0.02)),
+# Each function maps a leader and another storage node to the faulty links. Every fault leaves a
+# quorum that all nodes can reach.
+TOLERATED_FAULTS = {
+    "a leader receives no packets": lambda leader, _: {(node, leader): CUT for node in NODES},
+    "all packets from a leader are dropped": lambda leader, _: {
+        (leader, node): CUT for node in NODES
+    },
+    "a leader is cut off from the storage nodes only": lambda leader, _: bidirectional(
+        leader, nodes_with_role("storage")
+    ),
+    "two storage nodes cannot reach each other": lambda leader, other: bidirectional(
+        leader, [other]
+    ),
+    "a storage node receives no packets from a leader": lambda leader, other: {
+        (leader, other): CUT
+    },
+    "a leader loses a third of its packets": lambda leader, _: bidirectional(
+        leader, NODES, Link(loss_rate=0.3)
+    ),
+    "a leader has high latency": lambda leader, _: bidirectional(leader, NODES, Link(delay_s=0.2)),
+    "all links lose packets": lambda *_: all_links(Link(loss_rate=0.02)),
+    "packets are delayed, duplicated and reordered": lambda *_: all_links(
+        Link(duplicate_rate=0.1, delay_s=0.005, jitter_s=0.02)
+    ),
 }
 
 
-def test_writes_and_questions_go_on_in_order_while_the_network_is_bad(cluster):
-    rng = chance()
-    faults = itertools.cycle(rng.sample(list(BEARABLE), len(BEARABLE)))
-    with cluster.witness(rng) as witness:
-        for _, fault in zip(rounds(len(BEARABLE)), faults):
-            witness.wait()
-            leader = rng.choice([node for node in leaders(cluster, "query-1") if node] or of_role("storage"))
-            other = rng.choice([node for node in of_role("storage") if node != leader])
+def test_writes_and_queries_stay_available_and_linearizable_on_a_degraded_network(cluster):
+    rng = seeded_rng()
+    faults = itertools.cycle(rng.sample(list(TOLERATED_FAULTS), len(TOLERATED_FAULTS)))
+    with cluster.create_checker(rng) as checker:
+        for _, fault in zip(rounds(len(TOLERATED_FAULTS)), faults):
+            checker.wait()
+            leader = rng.choice(
+                [node for node in leaders(cluster, "query-1") if node] or nodes_with_role("storage")
+            )
+            other = rng.choice([node for node in nodes_with_role("storage") if node != leader])
             print(f"{fault} ({leader}, {other}): ", end="")
-            cluster.network.links = BEARABLE[fault](leader, other)
-            print(f"all went on after {witness.wait():.1f} s, five more requests took {witness.wait(5):.1f} s")
+            cluster.network.links = TOLERATED_FAULTS[fault](leader, other)
+            print(
+                f"all clients resumed after {checker.wait():.1f} s, "
+                f"five more requests took {checker.wait(5):.1f} s"
+            )
             cluster.heal()
-        witness.wait()
-    assert not cluster.trouble()
+        checker.wait()
+    assert not cluster.find_errors()
 
 
-def test_no_answer_is_wrong_whatever_the_links_do_and_all_goes_on_once_they_are_whole(cluster):
-    rng = chance()
-    links = [CUT, CUT, Link(lost=0.3), Link(delay_s=0.3), Link(doubled=0.3, jitter_s=1)]
-    with cluster.witness(rng) as witness:
+def test_results_stay_correct_under_random_link_faults_and_clients_resume_after_healing(cluster):
+    rng = seeded_rng()
+    links = [CUT, CUT, Link(loss_rate=0.3), Link(delay_s=0.3), Link(duplicate_rate=0.3, jitter_s=1)]
+    with cluster.create_checker(rng) as checker:
         for _ in rounds(2):
-            print(f"all went on after {witness.wait():.1f} s")
+            print(f"all clients resumed after {checker.wait():.1f} s")
             for _ in range(3):
-                share = rng.uniform(0.1, 0.5)
-                cluster.network.links = {pair: rng.choice(links) for pair in itertools.permutations(NODES, 2) if rng.random() < share}
-                # How long the fault lasts: nothing need happen meanwhile that could be waited for.
-                witness.ended.wait(rng.uniform(0.2, 3))
+                fraction = rng.uniform(0.1, 0.5)
+                cluster.network.links = {
+                    pair: rng.choice(links)
+                    for pair in itertools.permutations(NODES, 2)
+                    if rng.random() < fraction
+                }
+                # Duration of the fault. There is no condition to wait for instead.
+                checker.stopped.wait(rng.uniform(0.2, 3))
             cluster.heal()
-        witness.wait()
-    assert not cluster.trouble()
+        checker.wait()
+    assert not cluster.find_errors()

@@ -1,4 +1,4 @@
-"""Real nodes on real file systems that lose their power or fill up (`loop_disk.py`)."""
+"""Tests of real nodes on file systems that lose power or fill up (see `loop_disk.py`)."""
 
 import errno
 import itertools
@@ -9,23 +9,25 @@ import time
 import pytest
 
 import loop_disk
-from conftest import PATIENCE_S, PROGRAM, Server
+from conftest import TIMEOUT_S, BINARY, Server
 from dev_cluster import DevCluster
-from witness import Witness, ask, chance, rounds
+from history_checker import HistoryChecker, send_request, seeded_rng, rounds
 
 MIB = 1 << 20
 
 
-@pytest.fixture(params=list(loop_disk.OPTIONS))
-def disk_at(request):
-    """Makes disks, which last as long as the test."""
+@pytest.fixture(params=list(loop_disk.MOUNT_OPTIONS))
+def make_disk(request):
+    """A factory for loop disks, which are removed when the test ends."""
     disks = []
 
     def make(path, size=8_192 * MIB):
         try:
             disks.append(loop_disk.LoopDisk(path, request.param, size))
-        except loop_disk.Unable as why_not:
-            pytest.skip(f"{why_not}; the tests of storage and cluster lose the power of a simulated disk")
+        except loop_disk.UnsupportedError as reason:
+            pytest.skip(
+                f"{reason}; the storage and cluster tests cover power loss on a simulated disk"
+            )
         return disks[-1]
 
     yield make
@@ -34,14 +36,14 @@ def disk_at(request):
 
 
 @pytest.fixture
-def server_on():
-    """Starts nodes, which last no longer than the test."""
+def start_server():
+    """A factory for servers, which are killed when the test ends."""
     servers = []
 
     def start(disk):
         server = Server(disk.path / "new" / "data", "--shards", 2, "--flush-bytes", "1MiB")
         servers.append(server)
-        server.keep_port()
+        server.pin_port()
         return server
 
     yield start
@@ -55,102 +57,118 @@ def lose_power(server, disk):
     server.start()
 
 
-def assert_undamaged(data_dir):
-    doctor = subprocess.run([PROGRAM, "doctor", data_dir], capture_output=True, text=True, timeout=PATIENCE_S)
+def assert_no_corruption(data_dir):
+    doctor = subprocess.run(
+        [BINARY, "doctor", data_dir], capture_output=True, text=True, timeout=TIMEOUT_S
+    )
     assert doctor.returncode == 0, doctor.stdout + doctor.stderr
 
 
-def test_what_was_acknowledged_or_seen_outlasts_the_power(tmp_path, disk_at, server_on):
-    rng, disk = chance(), disk_at(tmp_path / "disk")
-    server = server_on(disk)
-    with Witness(rng, [server.url], [server.url]) as witness:
+def test_acknowledged_and_observed_writes_survive_power_loss(tmp_path, make_disk, start_server):
+    rng, disk = seeded_rng(), make_disk(tmp_path / "disk")
+    server = start_server(disk)
+    with HistoryChecker(rng, [server.url], [server.url]) as checker:
         for _ in rounds(4):
-            witness.wait(rng.randrange(2, 20))
+            checker.wait(rng.randrange(2, 20))
             if rng.random() < 0.3:
-                # The next process finds what this one has not synced, and may answer by it.
+                # The next process can read this one's unsynced writes and may return them in
+                # results.
                 server.kill()
                 server.start()
-                witness.wait()
+                checker.wait()
             if rng.random() < 0.5:
-                # The client gives up, the statement goes on.
-                ask(server.url, "/sql", rng.choice(["FLUSH", "COMPACT"]), timeout=rng.uniform(0.001, 0.05))
+                # The client times out while the statement continues to run.
+                send_request(
+                    server.url,
+                    "/sql",
+                    rng.choice(["FLUSH", "COMPACT"]),
+                    timeout=rng.uniform(0.001, 0.05),
+                )
             lose_power(server, disk)
-        witness.wait()
+        checker.wait()
     assert server.stop() == 0
     disk.lose_power()
-    assert_undamaged(server.data_dir)
+    assert_no_corruption(server.data_dir)
 
 
-def test_each_statement_that_was_answered_outlasts_the_power(tmp_path, disk_at, server_on):
-    disk = disk_at(tmp_path / "disk")
-    server = server_on(disk)
+def test_every_completed_statement_survives_power_loss(tmp_path, make_disk, start_server):
+    disk = make_disk(tmp_path / "disk")
+    server = start_server(disk)
 
-    def then_the_power_fails(path, body):
-        status, _, answer = server.request(path, body, db="home")
-        assert status in (200, 204), answer
+    def request_then_lose_power(path, body):
+        status, _, response = server.request(path, body, db="home")
+        assert status in (200, 204), response
         lose_power(server, disk)
 
-    then_the_power_fails("/write", "phone,device_id=p v=1i 1\nwatch,device_id=w v=1i 1")
-    then_the_power_fails("/sql", "FLUSH")
-    then_the_power_fails("/write", "phone,device_id=p v=2i 1")
-    then_the_power_fails("/sql", "COMPACT")
-    then_the_power_fails("/sql", "DROP TABLE watch")
+    request_then_lose_power("/write", "phone,device_id=p v=1i 1\nwatch,device_id=w v=1i 1")
+    request_then_lose_power("/sql", "FLUSH")
+    request_then_lose_power("/write", "phone,device_id=p v=2i 1")
+    request_then_lose_power("/sql", "COMPACT")
+    request_then_lose_power("/sql", "DROP TABLE watch")
     assert server.sql("SELECT v FROM phone", db="home") == [{"v": 2}]
     assert server.request("/sql", "SELECT v FROM watch", db="home")[0] == 400
-    assert server.run("token", "create", "admin", "--can", "admin", "--url", server.url).returncode == 0
+    assert (
+        server.run("token", "create", "admin", "--can", "admin", "--url", server.url).returncode
+        == 0
+    )
     lose_power(server, disk)
     assert server.request("/sql", "SELECT v FROM phone", db="home")[0] == 401
 
 
-def test_a_node_starts_whenever_the_power_failed_in_its_last_start(tmp_path, disk_at, server_on):
-    rng, disk = chance(), disk_at(tmp_path / "disk")
-    began = time.monotonic()
-    server = server_on(disk)
-    a_start_s = time.monotonic() - began
+def test_node_starts_after_power_loss_at_any_point_of_startup(tmp_path, make_disk, start_server):
+    rng, disk = seeded_rng(), make_disk(tmp_path / "disk")
+    started = time.monotonic()
+    server = start_server(disk)
+    startup_s = time.monotonic() - started
     for number in rounds(3):
         server.kill()
         server.command[server.command.index("--data-dir") + 1] = str(disk.path / str(number))
-        for starts in range(3):
-            starting = subprocess.Popen(server.command, stdin=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True)
+        for attempt in range(3):
+            starting = subprocess.Popen(
+                server.command, stdin=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True
+            )
             with pytest.raises(subprocess.TimeoutExpired):
-                print(starting.communicate(timeout=rng.uniform(0, a_start_s))[1])
+                print(starting.communicate(timeout=rng.uniform(0, startup_s))[1])
             starting.kill()
             starting.communicate()
             disk.lose_power()
             server.start()
-            assert server.request("/write", f"phone,device_id=p v=1i {starts}")[0] == 204
-            assert server.sql("SELECT count(*) AS n FROM phone") == [{"n": starts + 1}]
+            assert server.request("/write", f"phone,device_id=p v=1i {attempt}")[0] == 204
+            assert server.sql("SELECT count(*) AS n FROM phone") == [{"n": attempt + 1}]
             server.kill()
         subprocess.run(["rm", "--recursive", disk.path / str(number)], check=True)
 
 
-def test_a_cluster_outlasts_the_power_of_some_or_all_of_its_storage_nodes(tmp_path, disk_at):
-    rng = chance()
-    disks = {node: disk_at(tmp_path / node) for node in ["storage-1", "storage-2", "storage-3"]}
+def test_cluster_survives_power_loss_on_some_or_all_storage_nodes(tmp_path, make_disk):
+    rng = seeded_rng()
+    disks = {node: make_disk(tmp_path / node) for node in ["storage-1", "storage-2", "storage-3"]}
     (tmp_path / "alluvium.toml").write_text('flush_bytes = "1MiB"\n')
     cluster = DevCluster(tmp_path, "--shards", 2)
     try:
-        to_write, to_ask = ([cluster.url(node) for node in cluster.of_role(role)] for role in ("ingest", "query"))
-        with Witness(rng, to_write, to_ask) as witness:
+        write_urls, query_urls = (
+            [cluster.url(node) for node in cluster.nodes_with_role(role)]
+            for role in ("ingest", "query")
+        )
+        with HistoryChecker(rng, write_urls, query_urls) as checker:
             for _, count in zip(rounds(3), itertools.cycle([3, 2, 1])):
-                witness.wait(rng.randrange(2, 20))
+                checker.wait(rng.randrange(2, 20))
                 victims = rng.sample(list(disks), count)
                 cluster.kill_all(victims)
                 for node in victims:
                     disks[node].lose_power()
                 for node in victims:
                     cluster.restart(node)
-            witness.wait()
+            checker.wait()
         assert cluster.stop() == 0
     finally:
-        cluster.abandon()
-    assert not cluster.trouble()
+        cluster.terminate()
+    assert not cluster.find_errors()
     for disk in disks.values():
-        assert_undamaged(disk.path)
+        assert_no_corruption(disk.path)
 
 
-def fill(path):
-    """Takes every block that is left."""
+def fill_disk(path):
+    """Allocates all remaining space on the disk."""
     with open(path, "ab", buffering=0) as file:
         for size in (16 * MIB, MIB, 4_096):
             try:
@@ -161,22 +179,26 @@ def fill(path):
         os.fsync(file.fileno())
 
 
-def test_a_full_disk_refuses_writes_answers_questions_and_takes_writes_once_there_is_room(tmp_path, disk_at, server_on):
-    disk = disk_at(tmp_path / "disk", 1_024 * MIB)
-    server = server_on(disk)
-    with Witness(chance(), [server.url], [server.url]) as witness:
-        for is_restarted in (False, True):
-            witness.wait(10)
-            fill(disk.path / "ballast")
-            end = time.monotonic() + PATIENCE_S
-            while (answer := server.request("/write", "phone,device_id=p v=1i 1"))[0] == 204:
-                assert time.monotonic() < end, "writes are taken for ever"
-            assert answer[0] == 503 and answer[1]["Retry-After"] and b"disk" in answer[2], answer
-            if is_restarted:
+def test_full_disk_rejects_writes_serves_queries_and_recovers_when_space_is_freed(
+    tmp_path, make_disk, start_server
+):
+    disk = make_disk(tmp_path / "disk", 1_024 * MIB)
+    server = start_server(disk)
+    with HistoryChecker(seeded_rng(), [server.url], [server.url]) as checker:
+        for should_restart in (False, True):
+            checker.wait(10)
+            fill_disk(disk.path / "ballast")
+            deadline = time.monotonic() + TIMEOUT_S
+            while (response := server.request("/write", "phone,device_id=p v=1i 1"))[0] == 204:
+                assert time.monotonic() < deadline, "the full disk still accepts writes"
+            assert response[0] == 503 and response[1]["Retry-After"] and b"disk" in response[2], (
+                response
+            )
+            if should_restart:
                 server.kill()
                 server.start()
             assert server.sql("SELECT count(*) AS n FROM counters")[0]["n"] > 0
             (disk.path / "ballast").unlink()
-        witness.wait(10)
+        checker.wait(10)
         lose_power(server, disk)
-        witness.wait()
+        checker.wait()

@@ -1,22 +1,29 @@
 #!/usr/bin/env python3
-"""Kills nodes of a real cluster at random while a fleet writes, and checks every point afterwards.
+"""Kills random nodes of a real cluster while a simulated fleet writes, then verifies every point.
 
-    tests/python/torture.py                            5 minutes, a storage node killed with -9 every 10 s, 3 million points
-    tests/python/torture.py --victims ingest,query     the same with the nodes that keep nothing
-    tests/python/torture.py --victims storage,ingest,query --stop 0.3 --late 2 --duplicate 2 --offline 5
-    tests/python/torture.py --storage 4 --move 4 --split 40 --replicas 1   shards move and are split meanwhile
-    tests/python/torture.py --short                    half a minute, for a look
+    tests/python/torture.py
+        5 minutes, 3 million points, kill -9 of a storage node every 10 s
+    tests/python/torture.py --victims ingest,query
+        the same with the stateless nodes
+    tests/python/torture.py --victims storage,ingest,query --stop 0.3 \\
+            --late 2 --duplicate 2 --offline 5
+    tests/python/torture.py --storage 4 --move 4 --split 40 --replicas 1
+        with concurrent shard moves and splits
+    tests/python/torture.py --short
+        a quick run of half a minute
 
-It starts `alluvium cluster dev` in a fresh folder, lets `alluvium simulate --verify` write to all ingest nodes, kills a
-node every so often and starts it again, and meanwhile asks for the number of rows, which may never fall and must be
-every row that was acknowledged at the end. What is random follows `--seed`, which is printed. It ends with 0 if
+The script starts `alluvium cluster dev` in a new directory and runs `alluvium simulate --verify`
+against all ingest nodes. It periodically kills and restarts a node. Meanwhile it queries the row
+count, which must never decrease and must finally include every acknowledged row. All random choices
+derive from `--seed`, which is printed. The exit code is 0 if:
 
-- the simulation ended with 0: nothing lost, invented, altered or doubled, nothing refused, no outcome unknown;
-- no count of rows ever fell, and no question was answered with an error that is not `try again`;
-- every node came back each time, and no log holds an error or a panic;
-- the cluster stopped cleanly, and `alluvium doctor` finds no damage in any storage node's folder.
+- the simulation exited with 0: no lost, phantom, altered or duplicated points, no rejected writes
+  and no unknown outcomes;
+- the row count never decreased, and no query failed with a non-retryable error;
+- every node restarted each time, and no log contains an error or a panic;
+- the cluster stopped cleanly, and `alluvium doctor` finds no corruption on any storage node.
 
-The folder is removed if all that holds, and kept, with all logs in it, if not.
+The directory is removed on success. On failure it is kept, with all logs.
 """
 
 import argparse
@@ -31,213 +38,352 @@ import tempfile
 import threading
 import time
 
-from dev_cluster import PATIENCE_S, PROGRAM, DevCluster
+from dev_cluster import TIMEOUT_S, BINARY, DevCluster
 
 KINDS = ["phone", "watch"]
-ASK_EVERY_S = 0.5
-# A question may wait for several elections; a client's patience, not the server's promise.
-ANSWER_WITHIN_S = 30
-READ_BACK_WITHIN_S = 300
+QUERY_INTERVAL_S = 0.5
+# A query may have to wait for several elections. This is a client timeout, not a server guarantee.
+QUERY_TIMEOUT_S = 30
+VERIFY_TIMEOUT_S = 300
 
 
-def options():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+def parse_args():
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     add = parser.add_argument
-    add("--program", default=PROGRAM, help="the alluvium to run [default: $ALLUVIUM, else %(default)s]")
-    add("--seed", type=int, default=random.SystemRandom().randrange(1 << 32), help="[default: a new one]")
-    add("--victims", default="storage", help="roles whose nodes are killed, with commas between [default: %(default)s]")
-    add("--every", type=float, default=10, metavar="S", help="seconds from kill to kill [default: %(default)s]")
-    add("--down", type=float, default=3, metavar="S", help="a node stays dead for 0 to S seconds [default: %(default)s]")
-    add("--stop", type=float, default=0, metavar="SHARE", help="of the kills, so many are clean stops (SIGTERM) [default: 0]")
+    add(
+        "--program",
+        default=BINARY,
+        help="alluvium binary to run [default: $ALLUVIUM, else %(default)s]",
+    )
+    add(
+        "--seed",
+        type=int,
+        default=random.SystemRandom().randrange(1 << 32),
+        help="random seed [default: chosen at random]",
+    )
+    add(
+        "--victims",
+        default="storage",
+        help="comma-separated roles whose nodes are killed [default: %(default)s]",
+    )
+    add(
+        "--every",
+        type=float,
+        default=10,
+        metavar="S",
+        help="seconds between kills [default: %(default)s]",
+    )
+    add(
+        "--down",
+        type=float,
+        default=3,
+        metavar="S",
+        help="a killed node stays down for 0 to S seconds [default: %(default)s]",
+    )
+    add(
+        "--stop",
+        type=float,
+        default=0,
+        metavar="SHARE",
+        help="fraction of kills that are clean stops (SIGTERM) [default: 0]",
+    )
     add("--devices", type=int, default=10_000)
     add("--points", type=int, default=3_000_000)
-    add("--rate", type=int, default=10_000, help="points per second [default: %(default)s]; with --points it sets how long it takes")
+    add(
+        "--rate",
+        type=int,
+        default=10_000,
+        help="points per second [default: %(default)s]; with --points, sets the duration",
+    )
     add("--connections", type=int, default=4)
     add("--batch", type=int, default=500, help="lines per request [default: %(default)s]")
-    for share in ("late", "duplicate", "offline"):
-        add(f"--{share}", type=float, default=0, metavar="PCT", help="as in 'alluvium simulate'")
+    for option in ("late", "duplicate", "offline"):
+        add(f"--{option}", type=float, default=0, metavar="PCT", help="as in 'alluvium simulate'")
     add("--shards", type=int, default=6)
     add("--storage", type=int, default=3, help="storage nodes [default: %(default)s]")
-    add("--replicas", type=int, default=3, help="replicas of each shard [default: %(default)s]; with 1 a dead node's rows wait for it")
-    add("--move", type=float, metavar="S", help="a shard is moved to another storage node every S seconds")
-    add("--split", type=float, metavar="S", help="a shard is split every S seconds")
-    add("--flush-bytes", default="4MiB", help="small, so that there are many flushes and compactions [default: %(default)s]")
-    add("--folder", type=pathlib.Path, help="a folder for it, which must not be there [default: one in the system's place]")
+    add(
+        "--replicas",
+        type=int,
+        default=3,
+        help=(
+            "replicas per shard [default: %(default)s]; with 1, "
+            "a dead node's rows are unavailable until it restarts"
+        ),
+    )
+    add(
+        "--move",
+        type=float,
+        metavar="S",
+        help="move a shard to another storage node every S seconds",
+    )
+    add("--split", type=float, metavar="S", help="split a shard every S seconds")
+    add(
+        "--flush-bytes",
+        default="4MiB",
+        help="flush threshold, small to force many flushes and compactions [default: %(default)s]",
+    )
+    add(
+        "--folder",
+        type=pathlib.Path,
+        help="data directory, which must not exist yet [default: a temporary directory]",
+    )
     add("--short", action="store_true", help="150,000 points at 5,000 per second, a kill every 5 s")
-    given = parser.parse_args()
-    if given.short:
-        given.points, given.rate, given.every, given.down = 150_000, 5_000, 5, 2
-    return given
+    args = parser.parse_args()
+    if args.short:
+        args.points, args.rate, args.every, args.down = 150_000, 5_000, 5, 2
+    return args
 
 
-class Asker(threading.Thread):
-    """Asks one query node after another how many rows there are."""
+class RowCountChecker(threading.Thread):
+    """Repeatedly queries the row count on random query nodes and checks that it never decreases."""
 
     def __init__(self, cluster, rng):
         super().__init__(daemon=True)
         self.cluster, self.rng = cluster, rng
-        self.ended = threading.Event()
-        self.asked = self.most = 0
-        self.longest = 0.0
-        self.began = time.monotonic()
-        self.wrong = []
+        self.stopped = threading.Event()
+        self.query_count = self.max_rows = 0
+        self.max_latency = 0.0
+        self.started = time.monotonic()
+        self.errors = []
 
-    def note(self, what):
-        self.wrong.append(f"at {time.monotonic() - self.began:.1f} s: {what}")
+    def record_error(self, message):
+        self.errors.append(f"at {time.monotonic() - self.started:.1f} s: {message}")
 
     def run(self):
         sql = " UNION ALL ".join(f"SELECT count(*) AS n FROM {kind}" for kind in KINDS)
-        nodes = self.cluster.of_role("query")
-        there = False
-        while not self.ended.wait(ASK_EVERY_S):
+        nodes = self.cluster.nodes_with_role("query")
+        tables_exist = False
+        while not self.stopped.wait(QUERY_INTERVAL_S):
             started = time.monotonic()
             while True:
-                answer = self.cluster.ask(self.rng.choice(nodes), "/sql?format=json", sql, ANSWER_WITHIN_S)
-                if answer and answer[0] == 200:
+                response = self.cluster.request(
+                    self.rng.choice(nodes), "/sql?format=json", sql, QUERY_TIMEOUT_S
+                )
+                if response and response[0] == 200:
                     break
-                missing = answer and answer[0] == 400 and not there and "not found" in answer[1]
-                if answer and answer[0] != 503 and not missing:
-                    self.note(f"a question was answered with {answer}")
-                if missing or self.ended.is_set() or time.monotonic() > started + PATIENCE_S:
+                missing = (
+                    response
+                    and response[0] == 400
+                    and not tables_exist
+                    and "not found" in response[1]
+                )
+                if response and response[0] != 503 and not missing:
+                    self.record_error(f"query failed with {response}")
+                if missing or self.stopped.is_set() or time.monotonic() > started + TIMEOUT_S:
                     break
                 time.sleep(0.02)
-            if not answer or answer[0] != 200:
-                if there and not self.ended.is_set():
-                    self.note(f"no answer to a question for {PATIENCE_S} s, last {answer}")
+            if not response or response[0] != 200:
+                if tables_exist and not self.stopped.is_set():
+                    self.record_error(
+                        f"no query succeeded for {TIMEOUT_S} s; last response: {response}"
+                    )
                 continue
-            there = True
-            self.asked += 1
-            self.longest = max(self.longest, time.monotonic() - started)
-            rows = sum(row["n"] for row in json.loads(answer[1]))
-            if rows < self.most:
-                self.note(f"{rows} rows after {self.most}")
-            self.most = max(self.most, rows)
+            tables_exist = True
+            self.query_count += 1
+            self.max_latency = max(self.max_latency, time.monotonic() - started)
+            rows = sum(row["n"] for row in json.loads(response[1]))
+            if rows < self.max_rows:
+                self.record_error(f"row count decreased from {self.max_rows} to {rows}")
+            self.max_rows = max(self.max_rows, rows)
 
-    def end(self):
-        self.ended.set()
-        self.join(ANSWER_WITHIN_S + PATIENCE_S)
+    def stop(self):
+        self.stopped.set()
+        self.join(QUERY_TIMEOUT_S + TIMEOUT_S)
 
 
 class Operator(threading.Thread):
-    """Moves shards about and splits them. What is refused is asked again later, as people do."""
+    """Moves and splits shards. Like a human operator, it tries again later after a rejection."""
 
-    def __init__(self, given, cluster, rng):
+    def __init__(self, args, cluster, rng):
         super().__init__(daemon=True)
-        self.given, self.cluster, self.rng = given, cluster, rng
-        self.ended = threading.Event()
-        self.done = {"move": 0, "split": 0}
-        self.refused = 0
+        self.args, self.cluster, self.rng = args, cluster, rng
+        self.stopped = threading.Event()
+        self.completed = {"move": 0, "split": 0}
+        self.rejected = 0
 
-    def command(self, what, *arguments):
-        url = self.cluster.url(self.rng.choice(self.cluster.of_role("query")))
-        asked = [self.given.program, "cluster", what, *map(str, arguments), "--url", url]
+    def run_command(self, operation, *arguments):
+        url = self.cluster.url(self.rng.choice(self.cluster.nodes_with_role("query")))
+        argv = [self.args.program, "cluster", operation, *map(str, arguments), "--url", url]
         try:
-            code = subprocess.run(asked, capture_output=True, timeout=PATIENCE_S).returncode
+            code = subprocess.run(argv, capture_output=True, timeout=TIMEOUT_S).returncode
         except subprocess.TimeoutExpired:
             code = None
         if code == 0:
-            self.done[what] += 1
+            self.completed[operation] += 1
         else:
-            self.refused += 1
+            self.rejected += 1
 
     def run(self):
-        shards = self.given.shards
-        due = {what: every for what, every in (("move", self.given.move), ("split", self.given.split)) if every}
-        began = time.monotonic()
-        while due and not self.ended.wait(0.2):
-            for what, at in due.items():
-                if time.monotonic() - began < at:
+        shards = self.args.shards
+        due = {
+            operation: interval
+            for operation, interval in (("move", self.args.move), ("split", self.args.split))
+            if interval
+        }
+        started = time.monotonic()
+        while due and not self.stopped.wait(0.2):
+            for operation, due_at in due.items():
+                if time.monotonic() - started < due_at:
                     continue
-                due[what] = at + getattr(self.given, what)
-                shard = self.rng.randrange(shards + self.done["split"])
-                self.command(what, shard, *([self.rng.choice(self.cluster.of_role("storage"))] if what == "move" else []))
+                due[operation] = due_at + getattr(self.args, operation)
+                shard = self.rng.randrange(shards + self.completed["split"])
+                self.run_command(
+                    operation,
+                    shard,
+                    *(
+                        [self.rng.choice(self.cluster.nodes_with_role("storage"))]
+                        if operation == "move"
+                        else []
+                    ),
+                )
 
-    def end(self):
-        self.ended.set()
-        self.join(2 * PATIENCE_S)
+    def stop(self):
+        self.stopped.set()
+        self.join(2 * TIMEOUT_S)
 
 
-def torture(given, folder):
-    """Gives what went wrong, in words."""
-    rng = random.Random(given.seed)
-    folder.mkdir(parents=True)
-    (folder / "alluvium.toml").write_text(f'flush_bytes = "{given.flush_bytes}"\n')
-    cluster = DevCluster(folder, "--shards", given.shards, "--storage", given.storage, "--replicas", given.replicas,
-                         program=given.program)
-    wrong = []
+def torture(args, directory):
+    """Runs the test and returns a description of each failure."""
+    rng = random.Random(args.seed)
+    directory.mkdir(parents=True)
+    (directory / "alluvium.toml").write_text(f'flush_bytes = "{args.flush_bytes}"\n')
+    cluster = DevCluster(
+        directory,
+        "--shards",
+        args.shards,
+        "--storage",
+        args.storage,
+        "--replicas",
+        args.replicas,
+        binary=args.program,
+    )
+    errors = []
     try:
-        report = folder / "report.json"
-        urls = ",".join(cluster.url(node) for node in cluster.of_role("ingest"))
-        simulate = [given.program, "simulate", "--url", urls, "--devices", given.devices, "--points", given.points, "--rate", given.rate,
-                    "--batch", given.batch, "--connections", given.connections, "--kinds", ",".join(KINDS), "--seed", given.seed,
-                    "--late", given.late, "--duplicate", given.duplicate, "--offline", given.offline, "--verify", "--report", report]
+        report = directory / "report.json"
+        urls = ",".join(cluster.url(node) for node in cluster.nodes_with_role("ingest"))
+        simulate = [
+            args.program,
+            "simulate",
+            "--url",
+            urls,
+            "--devices",
+            args.devices,
+            "--points",
+            args.points,
+            "--rate",
+            args.rate,
+            "--batch",
+            args.batch,
+            "--connections",
+            args.connections,
+            "--kinds",
+            ",".join(KINDS),
+            "--seed",
+            args.seed,
+            "--late",
+            args.late,
+            "--duplicate",
+            args.duplicate,
+            "--offline",
+            args.offline,
+            "--verify",
+            "--report",
+            report,
+        ]
         print("+", " ".join(map(str, simulate)), flush=True)
         fleet = subprocess.Popen(list(map(str, simulate)), stdin=subprocess.DEVNULL)
-        asker = Asker(cluster, random.Random(given.seed + 1))
-        asker.start()
-        operator = Operator(given, cluster, random.Random(given.seed + 2))
+        checker = RowCountChecker(cluster, random.Random(args.seed + 1))
+        checker.start()
+        operator = Operator(args, cluster, random.Random(args.seed + 2))
         operator.start()
-        victims = [node for role in given.victims.split(",") for node in cluster.of_role(role)]
+        victims = [
+            node for role in args.victims.split(",") for node in cluster.nodes_with_role(role)
+        ]
         kills = 0
-        began = next_kill = time.monotonic()
-        # What was written is read back in peace.
-        end = began + given.points / given.rate
+        started = last_kill = time.monotonic()
+        # Stop injecting faults when the writes end, so that verification runs undisturbed.
+        writes_end = started + args.points / args.rate
         while fleet.poll() is None:
-            if time.monotonic() > 2 * end - began + READ_BACK_WITHIN_S:
-                wrong.append("the simulation hangs")
+            if time.monotonic() > 2 * writes_end - started + VERIFY_TIMEOUT_S:
+                errors.append("the simulation timed out")
                 fleet.kill()
-            if time.monotonic() > end:
-                operator.ended.set()
-            if time.monotonic() < next_kill + given.every or time.monotonic() > end:
+            if time.monotonic() > writes_end:
+                operator.stopped.set()
+            if time.monotonic() < last_kill + args.every or time.monotonic() > writes_end:
                 time.sleep(0.05)
                 continue
-            next_kill = time.monotonic()
-            victim, down = rng.choice(victims), rng.uniform(0, given.down)
-            clean = rng.random() < given.stop
-            print(f"{time.monotonic() - began:7.1f} s  {'stop' if clean else 'kill -9'} {victim}, start it again after {down:.1f} s", flush=True)
+            last_kill = time.monotonic()
+            victim, downtime = rng.choice(victims), rng.uniform(0, args.down)
+            clean = rng.random() < args.stop
+            print(
+                (
+                    f"{time.monotonic() - started:7.1f} s  {'stop' if clean else 'kill -9'} "
+                    f"{victim}, restart after {downtime:.1f} s"
+                ),
+                flush=True,
+            )
             (cluster.stop_node if clean else cluster.kill)(victim)
             kills += 1
-            time.sleep(down)
+            time.sleep(downtime)
             cluster.restart(victim)
-        operator.end()
-        asker.end()
-        wrong += asker.wrong
+        operator.stop()
+        checker.stop()
+        errors += checker.errors
         if fleet.returncode != 0:
-            wrong.append(f"the simulation ended with {fleet.returncode}")
-        # A simulation that was killed leaves it empty.
-        acknowledged = json.loads(report.read_text())["acknowledged"] if report.exists() and report.stat().st_size else None
-        print(f"{kills} kills, {operator.done['move']} moves, {operator.done['split']} splits, {operator.refused} of them refused; "
-              f"{asker.asked} counts of rows, the last {asker.most}, the longest wait for one {asker.longest:.2f} s; "
-              f"acknowledged {acknowledged}", flush=True)
+            errors.append(f"the simulation exited with {fleet.returncode}")
+        # The report is empty if the simulation was killed.
+        acknowledged = (
+            json.loads(report.read_text())["acknowledged"]
+            if report.exists() and report.stat().st_size
+            else None
+        )
+        print(
+            f"{kills} kills, {operator.completed['move']} moves, "
+            f"{operator.completed['split']} splits, {operator.rejected} rejected; "
+            f"{checker.query_count} row counts, last {checker.max_rows}, "
+            f"slowest {checker.max_latency:.2f} s; "
+            f"acknowledged {acknowledged}",
+            flush=True,
+        )
         if kills == 0:
-            wrong.append("nothing was killed: more points or fewer seconds from kill to kill")
+            errors.append("no node was killed; increase --points or decrease --every")
         code = cluster.stop()
         if code != 0:
-            wrong.append(f"cluster dev ended with {code}")
+            errors.append(f"cluster dev exited with {code}")
     except (AssertionError, OSError, subprocess.SubprocessError) as error:
-        wrong.append(f"{type(error).__name__}: {error}")
+        errors.append(f"{type(error).__name__}: {error}")
     finally:
-        cluster.abandon()
-    wrong += [f"{node}: {line}" for node, line in cluster.trouble()]
-    for node in cluster.of_role("storage"):
-        doctor = subprocess.run([given.program, "doctor", cluster.nodes[node]["data_dir"]], capture_output=True, text=True)
+        cluster.terminate()
+    errors += [f"{node}: {line}" for node, line in cluster.find_errors()]
+    for node in cluster.nodes_with_role("storage"):
+        doctor = subprocess.run(
+            [args.program, "doctor", cluster.nodes[node]["data_dir"]],
+            capture_output=True,
+            text=True,
+        )
         if doctor.returncode != 0:
-            wrong.append(f"doctor of {node} ends with {doctor.returncode}: {doctor.stdout}{doctor.stderr}")
-    return wrong
+            errors.append(
+                f"doctor on {node} exited with {doctor.returncode}: {doctor.stdout}{doctor.stderr}"
+            )
+    return errors
 
 
 def main():
-    given = options()
-    folder = given.folder or pathlib.Path(tempfile.mkdtemp(prefix="alluvium-torture-")) / "cluster"
-    print(f"seed {given.seed}, in {folder}", flush=True)
-    wrong = torture(given, folder)
-    for what in wrong:
-        print("WRONG", re.sub(r"\s+", " ", what))
-    if wrong:
-        print(f"failed with --seed {given.seed}; everything is kept in {folder}")
+    args = parse_args()
+    directory = (
+        args.folder or pathlib.Path(tempfile.mkdtemp(prefix="alluvium-torture-")) / "cluster"
+    )
+    print(f"seed {args.seed}, in {directory}", flush=True)
+    errors = torture(args, directory)
+    for error in errors:
+        print("ERROR", re.sub(r"\s+", " ", error))
+    if errors:
+        print(f"failed with --seed {args.seed}; data and logs are in {directory}")
         sys.exit(1)
-    shutil.rmtree(folder if given.folder else folder.parent)
-    print("nothing went wrong")
+    shutil.rmtree(directory if args.folder else directory.parent)
+    print("passed")
 
 
 if __name__ == "__main__":

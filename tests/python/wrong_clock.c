@@ -1,5 +1,6 @@
-// For LD_PRELOAD: the time of day is off by the seconds in the file that WRONG_CLOCK names, a signed number of 8 bytes.
-// The file may be changed while the program runs. Clocks that only tick stay as they are.
+// LD_PRELOAD library that skews the wall clock. WRONG_CLOCK names a file that holds the offset in
+// seconds as a signed 8-byte integer. The file may be changed while the process runs. Monotonic
+// clocks are not affected.
 
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -10,21 +11,23 @@
 #include <time.h>
 #include <unistd.h>
 
-static int (*right_clock)(clockid_t, struct timespec *);
-static const volatile int64_t *off_s;
+static int (*real_clock_gettime)(clockid_t, struct timespec *);
+static const volatile int64_t *offset_s;
 
-// An allocator may look at the clock before any constructor has run.
-__attribute__((constructor)) static void begin(void) {
-    right_clock = dlsym(RTLD_NEXT, "clock_gettime");
+// An allocator may read the clock before any constructor has run.
+__attribute__((constructor)) static void init(void) {
+    real_clock_gettime = dlsym(RTLD_NEXT, "clock_gettime");
     int file = open(getenv("WRONG_CLOCK"), O_RDONLY);
-    off_s = mmap(NULL, sizeof *off_s, PROT_READ, MAP_SHARED, file, 0);
-    if (off_s == MAP_FAILED) abort();
+    offset_s = mmap(NULL, sizeof *offset_s, PROT_READ, MAP_SHARED, file, 0);
+    if (offset_s == MAP_FAILED) abort();
     close(file);
 }
 
 int clock_gettime(clockid_t clock, struct timespec *time) {
-    if (!off_s) begin();
-    int failed = right_clock(clock, time);
-    if (!failed && (clock == CLOCK_REALTIME || clock == CLOCK_REALTIME_COARSE)) time->tv_sec += *off_s;
+    if (!offset_s) init();
+    int failed = real_clock_gettime(clock, time);
+    if (!failed && (clock == CLOCK_REALTIME || clock == CLOCK_REALTIME_COARSE)) {
+        time->tv_sec += *offset_s;
+    }
     return failed;
 }

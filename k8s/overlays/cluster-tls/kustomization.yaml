@@ -1,5 +1,5 @@
-# The cluster with TLS for clients and mutual TLS between nodes. Certificates come as two Secrets (README.md) and are
-# read again when they change.
+# The cluster with TLS for clients and mutual TLS between nodes. The certificates come from two
+# Secrets (see README.md) and are reloaded when they change.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: alluvium

@@ -1,4 +1,4 @@
-# The node's own certificate has to name localhost, or the commands that run beside it could not trust it.
+# The node's certificate must include localhost, or commands that run in its pod cannot verify it.
 - op: add
   path: /spec/template/spec/containers/0/env/-
   value:

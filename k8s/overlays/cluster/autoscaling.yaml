@@ -18,7 +18,7 @@ spec:
           averageUtilization: 70
   behavior:
     scaleDown:
-      # Traffic of devices comes in waves: a pod too many costs less than one too few.
+      # Device traffic is bursty, and a spare pod costs less than a missing one.
       stabilizationWindowSeconds: 600
 ---
 apiVersion: autoscaling/v2
@@ -41,5 +41,5 @@ spec:
           averageUtilization: 70
   behavior:
     scaleDown:
-      # Traffic of devices comes in waves: a pod too many costs less than one too few.
+      # Device traffic is bursty, and a spare pod costs less than a missing one.
       stabilizationWindowSeconds: 600

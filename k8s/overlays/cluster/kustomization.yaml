@@ -1,4 +1,4 @@
-# Three storage nodes that keep the data, ingest and query nodes that are scaled by themselves.
+# Three storage nodes that hold the data, plus autoscaled ingest and query nodes.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: alluvium

@@ -1,5 +1,6 @@
-# A storage pod that restarts on a full cluster gets its place back. Without this an ingest or query pod that waits for one would
-# take it, and the storage pod would stay Pending: its data is there, and one replica less.
+# Lets a restarting storage pod reclaim its capacity on a full cluster. Otherwise a pending ingest
+# or query pod would take that capacity. The storage pod, which is tied to its data, would stay
+# Pending and leave its shards one replica short.
 apiVersion: scheduling.k8s.io/v1
 kind: PriorityClass
 metadata:

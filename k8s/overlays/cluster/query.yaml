@@ -6,7 +6,7 @@ metadata:
     app.kubernetes.io/name: alluvium
     app.kubernetes.io/component: query
 spec:
-  # No replicas here: the HorizontalPodAutoscaler owns the number.
+  # `replicas` is omitted because the HorizontalPodAutoscaler manages it.
   minReadySeconds: 5
   strategy:
     type: RollingUpdate
@@ -76,10 +76,11 @@ spec:
               value: $(POD_IP):2559
             - name: ALLUVIUM_ROLES
               value: query
-            # As long as a query may take. Storage nodes have less: a compaction that is under way would take all of it.
+            # Equal to the query timeout. Storage nodes use a shorter drain timeout because a
+            # running compaction would use all of it.
             - name: ALLUVIUM_DRAIN_TIMEOUT
               value: 60s
-            # For the commands that run in this container: preStop, and yours by kubectl exec.
+            # Used by commands that run in this container: the preStop hook and kubectl exec.
             - name: ALLUVIUM_TOKEN
               valueFrom:
                 secretKeyRef:
@@ -90,12 +91,13 @@ spec:
               containerPort: 2558
             - name: rpc
               containerPort: 2559
-          # Until every balancer knows that this pod ends, it still answers.
+          # Keep serving until every load balancer has seen that this pod is terminating.
           lifecycle:
             preStop:
               sleep:
                 seconds: 5
-          # It answers once it knows the cluster, whose storage pods may replay large logs first; the other probes begin after it.
+          # The node responds once it has the cluster metadata, and the storage pods may have to
+          # replay large WALs first. The other probes start after this one succeeds.
           startupProbe:
             httpGet:
               path: /health
@@ -115,7 +117,8 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
-          # Memory is reserved whole, as what is not there cannot be borrowed; CPU may be.
+          # The memory request equals the limit because memory, unlike CPU, cannot be safely
+          # overcommitted.
           resources:
             requests:
               cpu: 1
@@ -146,7 +149,8 @@ spec:
           secret:
             secretName: alluvium
             defaultMode: 0440
-        # It keeps nothing: what is here is its name, and what large queries spill.
+        # The node is stateless. This volume holds only its name and the spill files of large
+        # queries.
         - name: data
           emptyDir:
             sizeLimit: 20Gi

@@ -1,4 +1,4 @@
-# Devices and agents write here.
+# The write endpoint for devices and agents.
 apiVersion: v1
 kind: Service
 metadata:
@@ -16,7 +16,7 @@ spec:
       targetPort: http
       appProtocol: http
 ---
-# Questions go here.
+# The query endpoint.
 apiVersion: v1
 kind: Service
 metadata:
@@ -34,7 +34,8 @@ spec:
       targetPort: http
       appProtocol: http
 ---
-# Names for the storage nodes, also before they are ready: they look for each other by it.
+# DNS names for the storage nodes. They are published before the pods are ready, because the nodes
+# use them to discover each other.
 apiVersion: v1
 kind: Service
 metadata:

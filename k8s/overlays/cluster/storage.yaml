@@ -8,7 +8,7 @@ metadata:
 spec:
   serviceName: alluvium-storage
   replicas: 3
-  # Nodes must find each other before any of them is ready.
+  # The nodes must discover each other before any of them can become ready.
   podManagementPolicy: Parallel
   updateStrategy:
     type: RollingUpdate
@@ -41,7 +41,8 @@ spec:
           type: RuntimeDefault
       terminationGracePeriodSeconds: 120
       priorityClassName: alluvium-storage
-      # Never two on one machine, which would take both along. Spreading them evenly is not enough: on two machines that is two on one.
+      # Never run two storage pods on one machine, whose failure would take down both. An even
+      # spread is not enough: with two machines, it puts two pods on one.
       affinity:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -74,7 +75,7 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.namespace
-            # The name stays when the pod's address changes.
+            # The DNS name is stable when the pod's IP address changes.
             - name: ALLUVIUM_ADVERTISE
               value: $(ALLUVIUM_NODE_ID).alluvium-storage.$(NAMESPACE).svc:2558
             - name: ALLUVIUM_RPC_ADVERTISE
@@ -83,7 +84,7 @@ spec:
               value: "3"
             - name: ALLUVIUM_ROLES
               value: storage
-            # For the commands that run in this container: preStop, and yours by kubectl exec.
+            # Used by commands that run in this container: the preStop hook and kubectl exec.
             - name: ALLUVIUM_TOKEN
               valueFrom:
                 secretKeyRef:
@@ -94,8 +95,9 @@ spec:
               containerPort: 2558
             - name: rpc
               containerPort: 2559
-          # Other nodes take over what this one leads, before it is told to end. The command gives up by itself in time,
-          # and whatever becomes of it, the node stops: leaders are elected anew within seconds.
+          # Transfer this node's leaderships to other nodes before it receives SIGTERM. The command
+          # has its own timeout. The node stops even if the command fails, and new leaders are then
+          # elected within seconds.
           lifecycle:
             preStop:
               exec:
@@ -105,7 +107,8 @@ spec:
                   - hand-over
                   - --timeout
                   - 60s
-          # Replaying the log of a large node takes its time; the other probes begin after it.
+          # WAL replay can take a long time on a large node. The other probes start after this one
+          # succeeds.
           startupProbe:
             httpGet:
               path: /health
@@ -125,9 +128,11 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
-          # Memory is reserved whole, as what is not there cannot be borrowed; CPU may be. Memtables take a quarter of it (half where no files
-          # can be had), each shard 64 MiB of newest rows, queries take query_memory_bytes, are ended at twice that,
-          # and open files 256 MiB: 12 shards come to 5 GiB, 7 at worst.
+          # The memory request equals the limit because memory, unlike CPU, cannot be safely
+          # overcommitted. Memtables use a quarter of the memory (half if a follower cannot fetch
+          # its leader's files), and each shard's last-value cache uses 64 MiB. Queries use
+          # query_memory_bytes and are aborted at twice that. Open files use 256 MiB. With 12 shards
+          # the total is 5 GiB, or 7 GiB in the worst case.
           resources:
             requests:
               cpu: 1

@@ -1,4 +1,4 @@
-# One node with every role and one disk: the same as on a laptop.
+# A single node with all roles and one disk, the same setup as on a laptop.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: alluvium

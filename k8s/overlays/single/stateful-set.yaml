@@ -1,4 +1,4 @@
-# A StatefulSet also for one: the node's name and its disk stay together.
+# A StatefulSet even for a single node, so that the node's name stays bound to its disk.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -46,7 +46,7 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.name
-            # For the commands that run in this container: preStop, and yours by kubectl exec.
+            # Used by commands that run in this container: the preStop hook and kubectl exec.
             - name: ALLUVIUM_TOKEN
               valueFrom:
                 secretKeyRef:
@@ -55,7 +55,8 @@ spec:
           ports:
             - name: http
               containerPort: 2558
-          # Replaying the log of a large node takes its time; the other probes begin after it.
+          # WAL replay can take a long time on a large node. The other probes start after this one
+          # succeeds.
           startupProbe:
             httpGet:
               path: /health
@@ -75,7 +76,8 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
-          # Memory is reserved whole, as what is not there cannot be borrowed; CPU may be.
+          # The memory request equals the limit because memory, unlike CPU, cannot be safely
+          # overcommitted.
           resources:
             requests:
               cpu: 500m
