@@ -1,7 +1,7 @@
-//! The little HTTP client of the commands: one server, with TLS or without, answers as streams.
+//! HTTP client for the CLI commands: one server, optional TLS, streamed responses.
 //!
-//! It retries nothing; who may send again, and what, is the command's business. An answer that breaks off in the middle
-//! is an error, never a shorter answer.
+//! The client never retries; each command decides what is safe to resend. A truncated response is
+//! always reported as an error, never as a shorter result.
 
 use std::convert::Infallible;
 use std::path::PathBuf;
@@ -15,168 +15,184 @@ use hyper::body::Incoming;
 use hyper_util::client::legacy::Client as HyperClient;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use model::schema::DEFAULT_DATABASE;
-use simulator::connect::{Connector, certificate_advice, reason};
+use simulator::connect::{Connector, certificate_hint, root_cause};
 
 use crate::tls;
 
-/// Where the server is, and who asks.
+/// Connection options: server URL, database and credentials.
 #[derive(Args, Clone, Debug)]
 pub struct ServerArgs {
-    /// The server
+    /// Server URL
     #[arg(long, env = "ALLUVIUM_URL", value_name = "URL", default_value = "http://127.0.0.1:2558")]
     pub url: String,
 
-    /// The database
+    /// Database name
     #[arg(long, env = "ALLUVIUM_DB", value_name = "NAME", default_value = "default")]
     pub db: String,
 
-    /// Access token, where the server wants one
-    #[arg(long, env = "ALLUVIUM_TOKEN", value_name = "TOKEN", hide_env_values = true, value_parser = secret)]
+    /// Access token, if the server requires one
+    #[arg(long, env = "ALLUVIUM_TOKEN", value_name = "TOKEN", hide_env_values = true, value_parser = parse_token)]
     pub token: Option<String>,
 
-    /// Authorities that may vouch for an https server, PEM [default: the system's]
+    /// CA certificates for verifying an HTTPS server, in PEM format [default: system trust store]
     #[arg(long, env = "ALLUVIUM_CA_FILE", value_name = "FILE")]
     pub ca_file: Option<PathBuf>,
 }
 
-/// A token as files hold it: often with a newline at its end, which no header can have. A node leaves it out of its own, too.
-pub(crate) fn secret(text: &str) -> Result<String, Infallible> {
+/// Parses a token argument by trimming whitespace. Tokens read from files often end in a newline,
+/// which is invalid in an HTTP header. The server trims its admin token in the same way.
+pub(crate) fn parse_token(text: &str) -> Result<String, Infallible> {
     Ok(text.trim().to_owned())
 }
 
-/// Errors and small answers are read whole, up to this.
-const SMALL_ANSWER_BYTES: usize = 16 << 20;
+/// Maximum size of a response body that is buffered in memory.
+const MAX_BUFFERED_BODY_BYTES: usize = 16 << 20;
 
-/// A server says itself that the time is up. One that has not so much later hangs.
+/// Extra time to wait after the query timeout. The server reports timeouts itself, so a server that
+/// has not responded by then is considered hung.
 const TIMEOUT_GRACE: Duration = Duration::from_secs(5);
 
-/// A server that can be asked; connections are kept and used again.
+/// HTTP client for one server, with connection pooling.
 #[derive(Clone)]
 pub struct Client {
     http: HyperClient<Connector, Full<Bytes>>,
-    base: String,
-    /// The database that requests are about.
+    base_url: String,
+    /// Target database of requests.
     pub db: String,
-    /// How long SQL may take, if not as long as the server gives it.
+    /// Query timeout. `None` uses the server's default.
     pub timeout: Option<Duration>,
-    /// Whether SQL is content with any replica's rows.
+    /// Whether queries may read from any replica (`consistency=stale`).
     pub stale: bool,
     token: Option<String>,
 }
 
-/// Why there is no answer, or not the one that was hoped for.
+/// Error returned by [`Client`].
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A text that names no server.
-    #[error("'{url}' is no address of a server: {why}; write it like http://127.0.0.1:2558")]
-    BadAddress {
-        /// The text.
+    /// The server URL is invalid.
+    #[error("invalid server URL '{url}': {reason}; expected a URL such as http://127.0.0.1:2558")]
+    InvalidUrl {
+        /// The URL as given.
         url: String,
-        /// What is wrong with it.
-        why: String,
+        /// Reason that the URL is invalid.
+        reason: String,
     },
-    /// An https address, and nobody to trust.
+    /// The CA certificates for an HTTPS URL could not be loaded.
     #[error(transparent)]
     Tls(#[from] tls::Error),
-    /// Nobody answers there.
-    #[error("could not reach {url}: {why}\n  is a server running there? 'alluvium serve' starts one; --url or ALLUVIUM_URL names another")]
+    /// No connection could be established.
+    #[error(
+        "could not connect to {url}: {reason}\n  hint: start a server with 'alluvium serve', or select another one with --url or ALLUVIUM_URL"
+    )]
     Unreachable {
-        /// The server's address.
+        /// Server URL.
         url: String,
-        /// The system's reason.
-        why: String,
+        /// Underlying connection error.
+        reason: String,
     },
-    /// Its certificate is not accepted.
-    #[error("could not trust {url}: {why}\n  {advice}")]
-    Untrusted {
-        /// The server's address.
+    /// The server's certificate failed verification.
+    #[error("could not verify the certificate of {url}: {reason}\n  hint: {hint}")]
+    UntrustedCertificate {
+        /// Server URL.
         url: String,
-        /// What is wrong with the certificate.
-        why: String,
-        /// What helps.
-        advice: &'static str,
+        /// Underlying verification error.
+        reason: String,
+        /// Suggested remedy.
+        hint: &'static str,
     },
-    /// The connection ended before there was an answer: what became of the request is not known.
-    #[error("the connection to {url} broke: {why}")]
-    Broke {
-        /// The server's address.
+    /// The connection was lost before a response arrived. The outcome of the request is unknown.
+    #[error("connection to {url} lost: {reason}")]
+    ConnectionLost {
+        /// Server URL.
         url: String,
-        /// The reason.
-        why: String,
+        /// Underlying connection error.
+        reason: String,
     },
-    /// Somebody else answers there, such as the page of a proxy.
-    #[error("{url} answers {status} where alluvium says 204 of lines that are kept: is --url that of a node?")]
-    Stranger {
-        /// The address.
+    /// The response did not come from an alluvium node, for example a proxy's login page.
+    #[error(
+        "unexpected response from {url}: got {status}, but alluvium acknowledges writes with 204; check that --url points to an alluvium node"
+    )]
+    UnexpectedResponse {
+        /// Server URL.
         url: String,
-        /// What it has said.
+        /// Status code received.
         status: StatusCode,
     },
-    /// The answer ended in the middle.
-    #[error("the answer broke off: {0}")]
-    BrokeOff(String),
-    /// The server did not do it.
+    /// The response body ended prematurely.
+    #[error("response truncated: {0}")]
+    TruncatedResponse(String),
+    /// The server returned an error status.
     #[error(transparent)]
-    Refused(Refused),
+    Rejected(ErrorResponse),
 }
 
-/// What the server said when it did not do what it was asked.
+/// Error response returned by the server.
 #[derive(Debug, thiserror::Error)]
-#[error("{message}{}", what_to_do(*status, *advice))]
-pub struct Refused {
-    /// The status.
+#[error("{message}{}", format_status_and_hint(*status, *hint))]
+pub struct ErrorResponse {
+    /// HTTP status code.
     pub status: StatusCode,
-    /// `Retry-After`, if it was sent.
+    /// Value of the `Retry-After` header, if present.
     pub retry_after: Option<Duration>,
-    /// The server's sentence.
+    /// The server's error message.
     pub message: String,
-    /// What helps against it here.
-    pub advice: Option<&'static str>,
-    /// The whole body, as the server sent it.
+    /// Suggested remedy in terms of CLI flags.
+    pub hint: Option<&'static str>,
+    /// Raw response body.
     pub body: Bytes,
 }
 
-/// What stands behind the server's sentence.
-fn what_to_do(status: StatusCode, advice: Option<&str>) -> String {
+/// Formats the status code and hint that follow the server's error message.
+fn format_status_and_hint(status: StatusCode, hint: Option<&str>) -> String {
     let status = match status {
         StatusCode::BAD_REQUEST => String::new(),
         other => format!(" (HTTP {})", other.as_u16()),
     };
-    match advice {
-        Some(advice) => format!("{status}\n  here: {advice}"),
+    match hint {
+        Some(hint) => format!("{status}\n  hint: {hint}"),
         None => status,
     }
 }
 
-/// What helps here against an answer to a request about the database `db`.
-fn advice(status: StatusCode, message: &str, db: &str) -> Option<&'static str> {
+/// Returns a CLI-specific hint for an error response to a request on database `db`.
+fn hint_for_status(status: StatusCode, message: &str, db: &str) -> Option<&'static str> {
     match status {
-        StatusCode::UNAUTHORIZED => Some("--token TOKEN or ALLUVIUM_TOKEN"),
-        // Mostly nobody has named a database. The server does not say whether the token is of another one or may not do this in any.
+        StatusCode::UNAUTHORIZED => Some("pass --token TOKEN or set ALLUVIUM_TOKEN"),
+        // Usually the user forgot to select a database. The server does not reveal whether the
+        // token is scoped to another database or is missing the permission altogether.
         StatusCode::FORBIDDEN if db == DEFAULT_DATABASE && message.contains(&format!("database '{db}'")) => {
-            Some("--db NAME or ALLUVIUM_DB, if the token is of another database")
+            Some("if the token is scoped to another database, pass --db NAME or set ALLUVIUM_DB")
         }
         _ => None,
     }
 }
 
 impl Client {
-    /// A client of the server at `args.url`; connects on the first request.
-    pub fn new(args: &ServerArgs) -> Result<Client, Error> {
-        let base = base_of(&args.url)?;
-        let trusted = if base.starts_with("https:") { Some(tls::trust(args.ca_file.as_deref())?) } else { None };
-        let http = HyperClient::builder(TokioExecutor::new()).pool_timer(TokioTimer::new()).build(Connector::new(trusted));
-        Ok(Client { http, base, db: args.db.clone(), timeout: None, stale: false, token: args.token.clone() })
-    }
-
-    /// The server's address, as shown to people.
-    pub fn url(&self) -> &str {
-        &self.base
-    }
-
-    /// Sends a request and gives the answer if it is a success, as it begins.
+    /// Creates a client for `args.url`. The connection is opened by the first request.
     ///
-    /// `parameters` are encoded into the URL.
+    /// # Errors
+    ///
+    /// Fails if the URL is invalid, or if it uses HTTPS and no CA certificates can be loaded.
+    pub fn new(args: &ServerArgs) -> Result<Client, Error> {
+        let base_url = normalize_base_url(&args.url)?;
+        let tls_config = if base_url.starts_with("https:") { Some(tls::build_client_config(args.ca_file.as_deref())?) } else { None };
+        let http = HyperClient::builder(TokioExecutor::new()).pool_timer(TokioTimer::new()).build(Connector::new(tls_config));
+        Ok(Client { http, base_url, db: args.db.clone(), timeout: None, stale: false, token: args.token.clone() })
+    }
+
+    /// Returns the normalized server URL.
+    pub fn url(&self) -> &str {
+        &self.base_url
+    }
+
+    /// Sends a request and returns the response as soon as its headers have arrived.
+    ///
+    /// `parameters` are encoded into the query string.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Rejected`] for any status other than 2xx. After [`Error::ConnectionLost`]
+    /// the request may or may not have been executed.
     pub async fn send(
         &self,
         method: Method,
@@ -186,7 +202,7 @@ impl Client {
         body: impl Into<Bytes>,
     ) -> Result<Response<Incoming>, Error> {
         let query: String = form_urlencoded::Serializer::new(String::new()).extend_pairs(parameters).finish();
-        let uri = if query.is_empty() { format!("{}{path}", self.base) } else { format!("{}{path}?{query}", self.base) };
+        let uri = if query.is_empty() { format!("{}{path}", self.base_url) } else { format!("{}{path}?{query}", self.base_url) };
         let mut request =
             Request::builder().method(method).uri(&uri).header(header::USER_AGENT, concat!("alluvium/", env!("CARGO_PKG_VERSION")));
         if let Some(token) = &self.token {
@@ -195,88 +211,91 @@ impl Client {
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
-        let wrong = |e: http::Error| Error::BadAddress { url: uri.clone(), why: e.to_string() };
-        let request = request.body(Full::new(body.into())).map_err(wrong)?;
-        let answer = self.http.request(request).await.map_err(|e| self.not_sent(e))?;
-        if answer.status().is_success() { Ok(answer) } else { Err(Error::Refused(refusal(answer, &self.db).await?)) }
+        let invalid_url = |e: http::Error| Error::InvalidUrl { url: uri.clone(), reason: e.to_string() };
+        let request = request.body(Full::new(body.into())).map_err(invalid_url)?;
+        let response = self.http.request(request).await.map_err(|e| self.map_transport_error(e))?;
+        if response.status().is_success() { Ok(response) } else { Err(Error::Rejected(read_error_response(response, &self.db).await?)) }
     }
 
-    /// Sends SQL; the answer's body is the rows in `format`.
+    /// Executes a SQL statement. The response body contains the rows in `format`.
     pub async fn sql(&self, sql: &str, format: &str) -> Result<Response<Incoming>, Error> {
-        self.ask(sql, format, if self.stale { "stale" } else { "" }).await
+        self.send_sql(sql, format, if self.stale { "stale" } else { "" }).await
     }
 
-    /// The same, content with what the node has heard of: it answers also while the cluster decides nothing.
+    /// Executes a SQL statement with `consistency=stale`, which works even without a quorum.
     pub async fn stale_sql(&self, sql: &str, format: &str) -> Result<Response<Incoming>, Error> {
-        self.ask(sql, format, "stale").await
+        self.send_sql(sql, format, "stale").await
     }
 
-    async fn ask(&self, sql: &str, format: &str, consistency: &str) -> Result<Response<Incoming>, Error> {
-        // What is empty counts as absent.
+    async fn send_sql(&self, sql: &str, format: &str, consistency: &str) -> Result<Response<Incoming>, Error> {
+        // The server treats empty parameters as absent.
         let timeout = self.timeout.map(|timeout| format!("{}ms", timeout.as_millis().max(1))).unwrap_or_default();
         let parameters = [("db", self.db.as_str()), ("format", format), ("timeout", &timeout), ("consistency", consistency)];
-        // Figures of a long answer come after its rows, to those who say that they read them.
+        // `te: trailers` makes the server send the statistics of a streamed result after its rows.
         let headers = [("content-type", "application/sql"), ("te", "trailers")];
-        let sent = self.send(Method::POST, "/sql", &parameters, &headers, sql.to_owned());
-        let Some(timeout) = self.timeout else { return sent.await };
-        let silent = |_| {
-            let why = "it does not answer within --timeout, and may still do what it was asked".to_owned();
-            Err(Error::Broke { url: self.base.clone(), why })
+        let request = self.send(Method::POST, "/sql", &parameters, &headers, sql.to_owned());
+        let Some(timeout) = self.timeout else { return request.await };
+        let on_timeout = |_| {
+            let reason = "no response within --timeout; the statement may still be executed".to_owned();
+            Err(Error::ConnectionLost { url: self.base_url.clone(), reason })
         };
-        tokio::time::timeout(timeout + TIMEOUT_GRACE, sent).await.unwrap_or_else(silent)
+        tokio::time::timeout(timeout + TIMEOUT_GRACE, request).await.unwrap_or_else(on_timeout)
     }
 
-    fn not_sent(&self, error: hyper_util::client::legacy::Error) -> Error {
-        let (url, why) = (self.base.clone(), reason(&error));
-        match certificate_advice(&error) {
-            Some(advice) => Error::Untrusted { url, why, advice },
-            None if error.is_connect() => Error::Unreachable { url, why },
-            None if why.contains("invalid HTTP version") => {
-                Error::Broke { url, why: format!("{why}: if the server has TLS, say https://") }
+    fn map_transport_error(&self, error: hyper_util::client::legacy::Error) -> Error {
+        let (url, reason) = (self.base_url.clone(), root_cause(&error));
+        match certificate_hint(&error) {
+            Some(hint) => Error::UntrustedCertificate { url, reason, hint },
+            None if error.is_connect() => Error::Unreachable { url, reason },
+            None if reason.contains("invalid HTTP version") => {
+                Error::ConnectionLost { url, reason: format!("{reason}; if the server uses TLS, use an https:// URL") }
             }
-            None => Error::Broke { url, why },
+            None => Error::ConnectionLost { url, reason },
         }
     }
 }
 
-/// The small body of an answer, whole.
-pub async fn whole(answer: Response<Incoming>) -> Result<Bytes, Error> {
-    let body = Limited::new(answer.into_body(), SMALL_ANSWER_BYTES).collect().await;
-    body.map(|b| b.to_bytes()).map_err(|e| Error::BrokeOff(e.to_string()))
+/// Reads a small response body into memory.
+pub async fn read_body(response: Response<Incoming>) -> Result<Bytes, Error> {
+    let body = Limited::new(response.into_body(), MAX_BUFFERED_BODY_BYTES).collect().await;
+    body.map(|b| b.to_bytes()).map_err(|e| Error::TruncatedResponse(e.to_string()))
 }
 
-async fn refusal(answer: Response<Incoming>, db: &str) -> Result<Refused, Error> {
-    let status = answer.status();
-    let retry_after = answer.headers().get(header::RETRY_AFTER).and_then(|v| v.to_str().ok()).and_then(|v| v.parse().ok());
-    let body = whole(answer).await?;
-    let message = sentence(status, &body);
-    let advice = advice(status, &message, db);
-    Ok(Refused { status, retry_after: retry_after.map(Duration::from_secs), message, advice, body })
+async fn read_error_response(response: Response<Incoming>, db: &str) -> Result<ErrorResponse, Error> {
+    let status = response.status();
+    let retry_after = response.headers().get(header::RETRY_AFTER).and_then(|v| v.to_str().ok()).and_then(|v| v.parse().ok());
+    let body = read_body(response).await?;
+    let message = extract_error_message(status, &body);
+    let hint = hint_for_status(status, &message, db);
+    Ok(ErrorResponse { status, retry_after: retry_after.map(Duration::from_secs), message, hint, body })
 }
 
-/// The server's sentence: `message` or `error` of a JSON body, or a plain body, or the status' name.
-fn sentence(status: StatusCode, body: &[u8]) -> String {
+/// Extracts the error message from a response. Tries the JSON fields `message` and `error`, then
+/// the plain-text body, then the status code's reason phrase.
+fn extract_error_message(status: StatusCode, body: &[u8]) -> String {
     let json: Option<serde_json::Value> = serde_json::from_slice(body).ok();
     let field = |name| json.as_ref().and_then(|j| j.get(name)).and_then(|v| v.as_str()).filter(|s| !s.is_empty());
-    if let Some(words) = field("message").or_else(|| field("error")) {
-        return words.to_owned();
+    if let Some(message) = field("message").or_else(|| field("error")) {
+        return message.to_owned();
     }
     match std::str::from_utf8(body).map(str::trim) {
         Ok(text) if !text.is_empty() => text.to_owned(),
-        _ => status.canonical_reason().unwrap_or("refused").to_owned(),
+        _ => status.canonical_reason().unwrap_or("request rejected").to_owned(),
     }
 }
 
-/// `http://host:port` of what people type: with or without the scheme, with or without a slash at the end.
-fn base_of(url: &str) -> Result<String, Error> {
-    let wrong = |why: &str| Error::BadAddress { url: url.to_owned(), why: why.to_owned() };
+/// Normalizes a user-supplied URL to `scheme://host:port[/path]`. The scheme and a trailing slash
+/// are optional in the input.
+fn normalize_base_url(url: &str) -> Result<String, Error> {
+    let invalid_url = |reason: &str| Error::InvalidUrl { url: url.to_owned(), reason: reason.to_owned() };
     let with_scheme = if url.contains("://") { url.to_owned() } else { format!("http://{url}") };
-    let uri: Uri = with_scheme.parse().map_err(|e| wrong(&format!("{e}")))?;
-    let scheme = uri.scheme_str().filter(|s| matches!(*s, "http" | "https")).ok_or_else(|| wrong("only http and https are spoken"))?;
-    let authority = uri.authority().filter(|a| !a.host().is_empty()).ok_or_else(|| wrong("it names no host"))?;
-    // The connector would take it for no port, and go to 80.
+    let uri: Uri = with_scheme.parse().map_err(|e| invalid_url(&format!("{e}")))?;
+    let scheme =
+        uri.scheme_str().filter(|s| matches!(*s, "http" | "https")).ok_or_else(|| invalid_url("only http and https are supported"))?;
+    let authority = uri.authority().filter(|a| !a.host().is_empty()).ok_or_else(|| invalid_url("missing host"))?;
+    // The connector would ignore an invalid port and connect to port 80.
     if authority.port().is_none() && !authority.as_str().ends_with(authority.host()) {
-        return Err(wrong("its port is no number up to 65535"));
+        return Err(invalid_url("the port must be an integer between 0 and 65535"));
     }
     Ok(format!("{scheme}://{authority}{}", uri.path().trim_end_matches('/')))
 }
@@ -286,27 +305,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_taken_as_people_type_them() {
-        for (typed, base) in [
+    fn base_url_is_normalized() {
+        for (input, base_url) in [
             ("http://127.0.0.1:2558", "http://127.0.0.1:2558"),
             ("localhost:2558/", "http://localhost:2558"),
             ("[::1]:2558", "http://[::1]:2558"),
             ("http://gate/alluvium/", "http://gate/alluvium"),
             ("https://gate:443", "https://gate:443"),
         ] {
-            assert_eq!(base_of(typed).unwrap(), base);
+            assert_eq!(normalize_base_url(input).unwrap(), base_url);
         }
-        for wrong in ["", "http://", "ftp://x", "a b", "127.0.0.1:99999", "[::1]:x"] {
-            assert!(base_of(wrong).is_err(), "{wrong:?}");
+        for invalid_url in ["", "http://", "ftp://x", "a b", "127.0.0.1:99999", "[::1]:x"] {
+            assert!(normalize_base_url(invalid_url).is_err(), "{invalid_url:?}");
         }
     }
 
     #[test]
-    fn the_servers_sentence_is_found_in_every_shape() {
-        let of = |body: &str| sentence(StatusCode::BAD_REQUEST, body.as_bytes());
-        assert_eq!(of(r#"{"code":"invalid","message":"no such table","error":"x"}"#), "no such table");
-        assert_eq!(of(r#"{"error":"database is required"}"#), "database is required");
-        assert_eq!(of("plain words\n"), "plain words");
-        assert_eq!(of(""), "Bad Request");
+    fn error_message_is_extracted_from_every_body_format() {
+        let extract = |body: &str| extract_error_message(StatusCode::BAD_REQUEST, body.as_bytes());
+        assert_eq!(extract(r#"{"code":"invalid","message":"no such table","error":"x"}"#), "no such table");
+        assert_eq!(extract(r#"{"error":"database is required"}"#), "database is required");
+        assert_eq!(extract("plain words\n"), "plain words");
+        assert_eq!(extract(""), "Bad Request");
     }
 }

@@ -1,69 +1,72 @@
-//! How a command ends: the exit codes that scripts rely on.
+//! Process exit codes. Scripts rely on these values.
 //!
-//! | code | means |
+//! | Code | Meaning |
 //! |---|---|
-//! | 0 | done |
-//! | 1 | failed, or damage was found |
-//! | 2 | wrong usage: a flag, a setting, a file of settings |
-//! | 3 | the server could not be reached |
-//! | 4 | done in part |
-//! | 130 | interrupted: Ctrl-C or SIGTERM |
+//! | 0 | success |
+//! | 1 | failure, or corruption found |
+//! | 2 | usage error: invalid flag, setting or configuration file |
+//! | 3 | server unreachable |
+//! | 4 | partial success |
+//! | 130 | interrupted by Ctrl-C or SIGTERM |
 //!
-//! A reader that goes away (`| head`) is no failure: the command ends silently with 0. Only `write` and `simulate` go on, and end as they would.
+//! A broken pipe (`| head`) is not a failure: the command exits silently with 0. The exceptions are
+//! `write` and `simulate`, which run to completion and exit with their normal code.
 
 use std::fmt;
 
-/// An end other than "done" or "failed"; anything else that a command returns as an error is exit code 1.
+/// Command error with a specific exit code. Errors of other types exit with code 1 by default.
 #[derive(Debug)]
-pub enum Exit {
-    /// Wrong usage.
+pub enum ExitError {
+    /// Invalid flag, setting or configuration file.
     Usage(String),
-    /// Nobody answers at the address.
+    /// The server could not be reached.
     Unreachable(String),
-    /// Some of it was done; what was not has been printed already.
-    Partly(String),
-    /// It was not done, or damage was found; what exactly has been printed already.
+    /// The command succeeded only in part. The details have already been printed.
+    Partial(String),
+    /// The command failed or found corruption. The details have already been printed.
     Failed(String),
-    /// Ctrl-C or SIGTERM.
+    /// The command was interrupted by Ctrl-C or SIGTERM.
     Interrupted,
 }
 
-impl Exit {
-    /// The number that the shell sees.
+impl ExitError {
+    /// Returns the process exit code.
     pub fn code(&self) -> u8 {
         match self {
-            Exit::Failed(_) => 1,
-            Exit::Usage(_) => 2,
-            Exit::Unreachable(_) => 3,
-            Exit::Partly(_) => 4,
-            Exit::Interrupted => 130,
+            ExitError::Failed(_) => 1,
+            ExitError::Usage(_) => 2,
+            ExitError::Unreachable(_) => 3,
+            ExitError::Partial(_) => 4,
+            ExitError::Interrupted => 130,
         }
     }
 }
 
-impl fmt::Display for Exit {
+impl fmt::Display for ExitError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Exit::Usage(why) | Exit::Unreachable(why) | Exit::Partly(why) | Exit::Failed(why) => f.write_str(why),
-            Exit::Interrupted => f.write_str("interrupted"),
+            ExitError::Usage(message) | ExitError::Unreachable(message) | ExitError::Partial(message) | ExitError::Failed(message) => {
+                f.write_str(message)
+            }
+            ExitError::Interrupted => f.write_str("interrupted"),
         }
     }
 }
 
-impl std::error::Error for Exit {}
+impl std::error::Error for ExitError {}
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn exit_codes_are_those_of_the_contract() {
+    fn exit_codes_match_the_documented_values() {
         let codes = [
-            Exit::Failed(String::new()),
-            Exit::Usage(String::new()),
-            Exit::Unreachable(String::new()),
-            Exit::Partly(String::new()),
-            Exit::Interrupted,
+            ExitError::Failed(String::new()),
+            ExitError::Usage(String::new()),
+            ExitError::Unreachable(String::new()),
+            ExitError::Partial(String::new()),
+            ExitError::Interrupted,
         ]
         .map(|e| e.code());
         assert_eq!(codes, [1, 2, 3, 4, 130]);

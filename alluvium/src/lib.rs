@@ -1,26 +1,28 @@
-//! The program: starts a node, and is the command line.
+//! The alluvium server and command-line interface.
 //!
-//! It wires the other crates and holds no logic of theirs. The clock, the environment, flags and the process itself
-//! (signals, exit codes, standard error) are known here and nowhere else.
+//! This crate wires the other crates together and duplicates none of their logic. It is the only
+//! crate that accesses the wall clock, the environment, flags and process state (signals, exit
+//! codes, stderr).
 //!
-//! | file | answers |
+//! | Module | Responsibility |
 //! |---|---|
-//! | [`node`] | what a running node is made of, in which order it starts and stops |
-//! | `starting` | what clients hear while it starts |
-//! | [`listen`] | the accept loop: time limits and sizes of connections, who may come in |
-//! | [`tokens`], [`tls`] | access tokens at a node; certificates from files |
-//! | [`config`] | the settings: flag, environment, file, default, and which of them won |
-//! | `machine` | its name, cores and memory, for defaults |
-//! | [`shards`] | figures of this node's shards, for `/metrics` |
-//! | [`telemetry`], [`traces`] | logs on standard error, `/metrics`; spans to a collector |
-//! | [`client`] | the little HTTP client of the commands |
-//! | [`operate`] | what an operator asks of a running cluster |
-//! | [`print`] | rows as a table for eyes |
-//! | [`system`], `open_files` | what the process asks of the system: memory, cores, how many files and connections |
-//! | [`exit`] | how a command ends: the exit codes |
-//! | [`commands`] | one file per command: flags, work, printing |
+//! | [`node`] | components of a node; startup and shutdown order |
+//! | `starting` | 503 responses during startup |
+//! | [`listen`] | accept loop, connection limits and timeouts, authentication |
+//! | [`tokens`], [`tls`] | node-local access tokens; certificate loading and reloading |
+//! | [`config`] | settings from flags, environment, file and defaults |
+//! | `machine` | hostname, core count and memory size, for defaults |
+//! | [`shards`] | per-shard metrics for `/metrics` |
+//! | [`telemetry`], [`traces`] | logging and `/metrics`; OTLP trace export |
+//! | [`client`] | HTTP client for the CLI commands |
+//! | [`operate`] | cluster status and administration API |
+//! | [`print`] | table rendering for terminals |
+//! | [`system`], `open_files` | allocator, CPU affinity; file descriptor limits |
+//! | [`exit`] | exit codes |
+//! | [`commands`] | one module per CLI command |
 
-// A connection's future holds those of all that a request may wait for, down to a raft group's end: more than 128 types deep.
+// A connection's future nests every future that a request can await, down to Raft group shutdown.
+// That exceeds the default depth of 128.
 #![recursion_limit = "256"]
 
 pub mod client;

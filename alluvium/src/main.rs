@@ -1,11 +1,11 @@
-//! `alluvium`: one program for the server and everything that talks to it.
+//! Entry point of the `alluvium` binary, which contains both the server and the CLI.
 
 use std::process::ExitCode;
 
-use alluvium::system::Allocator;
+use alluvium::system::TrackingAllocator;
 
 #[global_allocator]
-static ALLOCATOR: Allocator = Allocator;
+static ALLOCATOR: TrackingAllocator = TrackingAllocator;
 
 fn main() -> ExitCode {
     alluvium::commands::run(std::env::args_os().collect())

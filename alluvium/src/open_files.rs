@@ -1,51 +1,53 @@
-//! How many files and connections this process may have open, which is one number for both.
+//! File descriptor budget, which files and connections share.
 //!
-//! A log that cannot open a file for want of a number cannot go on, so connections never take more than their half. Those of peers are few,
-//! and not counted.
+//! A WAL cannot continue if it fails to open a file, so connections are limited to half of the
+//! descriptors. Authenticated peer connections are few and are not counted.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Connections at a time.
+/// Limits on concurrent connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Connections {
-    /// Of clients.
+pub(crate) struct ConnectionBudget {
+    /// Maximum number of client connections.
     pub(crate) clients: u32,
-    /// Of those at the port for peers who have not shown that they are peers.
-    pub(crate) strangers: u32,
+    /// Maximum number of unauthenticated connections to the peer port.
+    pub(crate) unauthenticated_peers: u32,
 }
 
-/// Raises the limit as far as this process may by itself, and gives the connections that leave room for files: `wanted` at most.
-pub(crate) fn connections(wanted: Connections) -> Connections {
+/// Raises the soft `RLIMIT_NOFILE` to the hard limit. Returns `requested`, reduced as necessary to
+/// leave descriptors for files.
+pub(crate) fn allocate_connection_budget(requested: ConnectionBudget) -> ConnectionBudget {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let limit = match setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {
         Ok(()) => maximum,
         Err(error) => {
-            tracing::debug!(%error, "could not raise the limit of open files");
+            tracing::debug!(%error, "failed to raise the open file limit");
             current
         }
     };
-    let room = share(limit, wanted);
-    if room.clients < wanted.clients {
+    let budget = fit_to_limit(limit, requested);
+    if budget.clients < requested.clients {
         tracing::warn!(
             open_files = limit,
-            max_connections = wanted.clients,
-            "only {} connections are taken at a time: raise the limit of open files (ulimit -n, LimitNOFILE) for more",
-            room.clients
+            max_connections = requested.clients,
+            "client connections limited to {}; raise the open file limit (ulimit -n, LimitNOFILE) to allow more",
+            budget.clients
         );
     }
-    room
+    budget
 }
 
-/// The files that queries may spill into, once the limit is [raised](connections): a quarter of the other half.
-pub(crate) fn spill_files() -> usize {
+/// Returns the maximum number of query spill files: a quarter of the half that is reserved for
+/// files. Call it after the limit has been [raised](allocate_connection_budget).
+pub(crate) fn max_spill_files() -> usize {
     getrlimit(Resource::Nofile).current.map_or(usize::MAX, |files| usize::try_from(files / 8).unwrap_or(usize::MAX))
 }
 
-/// What connections may have of so many numbers; `None` is no limit.
-fn share(limit: Option<u64>, wanted: Connections) -> Connections {
+/// Fits `requested` into half of `limit` descriptors. `None` means unlimited.
+fn fit_to_limit(limit: Option<u64>, requested: ConnectionBudget) -> ConnectionBudget {
     let half = limit.map_or(u32::MAX, |files| u32::try_from(files / 2).unwrap_or(u32::MAX));
-    let strangers = wanted.strangers.min(half / 4);
-    Connections { clients: wanted.clients.min(half - strangers).max(1), strangers }
+    let unauthenticated_peers = requested.unauthenticated_peers.min(half / 4);
+    ConnectionBudget { clients: requested.clients.min(half - unauthenticated_peers).max(1), unauthenticated_peers }
 }
 
 #[cfg(test)]
@@ -53,13 +55,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_connections_together_leave_half_of_the_numbers_for_files() {
-        let wanted = Connections { clients: 10_000, strangers: 1_000 };
-        for (limit, clients, strangers) in
+    fn connections_leave_half_of_the_descriptors_for_files() {
+        let requested = ConnectionBudget { clients: 10_000, unauthenticated_peers: 1_000 };
+        for (limit, clients, unauthenticated_peers) in
             [(Some(1_024), 384, 128), (Some(20_000), 9_000, 1_000), (Some(1 << 20), 10_000, 1_000), (None, 10_000, 1_000)]
         {
-            assert_eq!(share(limit, wanted), Connections { clients, strangers }, "{limit:?}");
+            assert_eq!(fit_to_limit(limit, requested), ConnectionBudget { clients, unauthenticated_peers }, "{limit:?}");
         }
-        assert_eq!(share(Some(1_024), Connections { strangers: 0, ..wanted }).clients, 512);
+        assert_eq!(fit_to_limit(Some(1_024), ConnectionBudget { unauthenticated_peers: 0, ..requested }).clients, 512);
     }
 }

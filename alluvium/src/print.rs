@@ -1,8 +1,9 @@
-//! Rows as a table for eyes.
+//! Table rendering for terminals.
 //!
-//! A table fits the terminal: wide cells are cut with `…`, and when even that is not enough columns are left out, first those that its
-//! reader can spare, then those in the middle. Bytes from the server never reach the terminal as control characters. Everything that a
-//! program reads (csv, json, parquet, …) is made by the server and passes through untouched.
+//! A table is fitted to the terminal width. Wide cells are truncated with `…`. If that is not
+//! enough, columns are hidden: first the low-priority ones, then those in the middle. Control
+//! characters from the server are always escaped. Machine-readable query results (CSV, JSON,
+//! Parquet) are produced by the server and bypass this module.
 
 use std::io::{self, Write};
 
@@ -12,60 +13,81 @@ use arrow::error::ArrowError;
 use arrow::util::display::{ArrayFormatter, FormatOptions};
 use console::{measure_text_width, truncate_str};
 
-/// Rows that are kept for drawing; the others are counted only.
-pub const MOST_ROWS_DRAWN: usize = 1_000;
-/// A column is not cut below this: a time still shows its milliseconds, an id most of itself.
-const NARROWEST: usize = 24;
-/// Where two columns are left and still too wide.
-const LEAST: usize = 4;
+/// Maximum number of rows displayed on a terminal. Further rows are only counted.
+pub const MAX_DISPLAYED_ROWS: usize = 1_000;
+/// Width below which columns are hidden instead of truncated further. It fits a timestamp with
+/// milliseconds and most of an ID.
+const PREFERRED_MIN_COLUMN_WIDTH: usize = 24;
+/// Absolute minimum column width, used if the last two columns still do not fit.
+const MIN_COLUMN_WIDTH: usize = 4;
 const NULL: &str = "NULL";
 
-/// Rows gathered for drawing.
+/// Rows buffered for rendering as a table.
 #[derive(Debug)]
-pub struct Sheet {
+pub struct TextTable {
     names: Vec<String>,
-    right: Vec<bool>,
+    right_aligned: Vec<bool>,
     rows: Vec<Vec<String>>,
-    total: u64,
-    keep: usize,
-    /// Columns that are left out before any other, the first one first.
-    spare: Vec<usize>,
-    /// What shows the columns that are left out.
-    shown_by: &'static str,
-    /// Whether it is what `EXPLAIN` answers: plans of many lines, which no cell could show. These keep their newlines.
-    has_plans: bool,
+    total_rows: u64,
+    max_rows: usize,
+    /// Indexes of the columns to hide first, in order.
+    hide_first: Vec<usize>,
+    /// Hint on how to see the hidden columns.
+    hidden_columns_hint: &'static str,
+    /// Whether this is `EXPLAIN` output. Plans span many lines, so they keep their newlines and are
+    /// not rendered as cells.
+    is_explain: bool,
 }
 
-impl Sheet {
-    /// An empty sheet that keeps the first `keep` rows.
-    pub fn new(schema: &SchemaRef, keep: usize) -> Sheet {
-        let names = schema.fields().iter().map(|f| printable(f.name())).collect();
-        let right = schema.fields().iter().map(|f| f.data_type().is_numeric() || matches!(f.data_type(), DataType::Boolean)).collect();
-        let has_plans = schema.fields().iter().map(|f| f.name()).eq(["plan_type", "plan"]);
-        let shown_by = "--format csv prints all, \\x in the shell too";
-        Sheet { names, right, rows: Vec::new(), total: 0, keep, spare: Vec::new(), shown_by, has_plans }
+impl TextTable {
+    /// Creates an empty table that retains the first `max_rows` rows.
+    pub fn new(schema: &SchemaRef, max_rows: usize) -> TextTable {
+        let names = schema.fields().iter().map(|f| escape_control_chars(f.name())).collect();
+        let right_aligned =
+            schema.fields().iter().map(|f| f.data_type().is_numeric() || matches!(f.data_type(), DataType::Boolean)).collect();
+        let is_explain = schema.fields().iter().map(|f| f.name()).eq(["plan_type", "plan"]);
+        let hidden_columns_hint = "use --format csv, or \\x in the shell";
+        TextTable {
+            names,
+            right_aligned,
+            rows: Vec::new(),
+            total_rows: 0,
+            max_rows,
+            hide_first: Vec::new(),
+            hidden_columns_hint,
+            is_explain,
+        }
     }
 
-    /// A sheet of plain words, for the commands' own tables.
-    pub fn of_words(names: &[&str], rows: Vec<Vec<String>>) -> Sheet {
-        let right =
+    /// Creates a table from string cells, for output that the CLI produces itself.
+    pub fn from_strings(names: &[&str], rows: Vec<Vec<String>>) -> TextTable {
+        let right_aligned =
             (0..names.len()).map(|i| !rows.is_empty() && rows.iter().all(|r| r[i].parse::<f64>().is_ok() || r[i] == NULL)).collect();
-        let total = rows.len() as u64;
+        let total_rows = rows.len() as u64;
         let names = names.iter().map(|n| (*n).to_owned()).collect();
-        Sheet { names, right, rows, total, keep: usize::MAX, spare: Vec::new(), shown_by: "--format json prints all", has_plans: false }
+        TextTable {
+            names,
+            right_aligned,
+            rows,
+            total_rows,
+            max_rows: usize::MAX,
+            hide_first: Vec::new(),
+            hidden_columns_hint: "use --format json",
+            is_explain: false,
+        }
     }
 
-    /// Names the columns that are left out before any other where there is no room for all, the first one first.
-    pub fn with_spare(mut self, names: &[&str]) -> Sheet {
-        self.spare = names.iter().filter_map(|spare| self.names.iter().position(|name| name == spare)).collect();
+    /// Sets the columns to hide first, in order, if the table is too wide.
+    pub fn with_hide_first(mut self, names: &[&str]) -> TextTable {
+        self.hide_first = names.iter().filter_map(|hidden_name| self.names.iter().position(|name| name == hidden_name)).collect();
         self
     }
 
-    /// Adds rows.
+    /// Appends the rows of `batch`.
     pub fn push(&mut self, batch: &RecordBatch) -> Result<(), ArrowError> {
-        self.total += batch.num_rows() as u64;
-        let room = self.keep.saturating_sub(self.rows.len()).min(batch.num_rows());
-        if room == 0 {
+        self.total_rows += batch.num_rows() as u64;
+        let rows_to_keep = self.max_rows.saturating_sub(self.rows.len()).min(batch.num_rows());
+        if rows_to_keep == 0 {
             return Ok(());
         }
         let options = FormatOptions::new()
@@ -73,69 +95,75 @@ impl Sheet {
             .with_timestamp_format(Some("%Y-%m-%dT%H:%M:%S%.fZ"))
             .with_timestamp_tz_format(Some("%Y-%m-%dT%H:%M:%S%.f%:z"));
         let formatters = batch.columns().iter().map(|c| ArrayFormatter::try_new(c.as_ref(), &options)).collect::<Result<Vec<_>, _>>()?;
-        let cell =
-            |text: String| if self.has_plans { text.lines().map(printable).collect::<Vec<_>>().join("\n") } else { printable(&text) };
-        for row in 0..room {
+        let cell = |text: String| {
+            if self.is_explain {
+                text.lines().map(escape_control_chars).collect::<Vec<_>>().join("\n")
+            } else {
+                escape_control_chars(&text)
+            }
+        };
+        for row in 0..rows_to_keep {
             self.rows.push(formatters.iter().map(|f| cell(f.value(row).to_string())).collect());
         }
         Ok(())
     }
 
-    /// Rows pushed, drawn or not.
-    pub fn total(&self) -> u64 {
-        self.total
+    /// Returns the number of rows appended, including those that are not displayed.
+    pub fn total_rows(&self) -> u64 {
+        self.total_rows
     }
 
-    /// How wide the table is when nothing is cut.
+    /// Returns the width of the table without any truncation.
     pub fn width(&self) -> usize {
-        self.widest_cells().iter().map(|cell| cell + 3).sum::<usize>() + 1
+        self.column_widths().iter().map(|cell| cell + 3).sum::<usize>() + 1
     }
 
-    fn widest_cells(&self) -> Vec<usize> {
+    fn column_widths(&self) -> Vec<usize> {
         (0..self.names.len())
             .map(|i| self.rows.iter().map(|r| measure_text_width(&r[i])).chain([measure_text_width(&self.names[i])]).max().unwrap_or(0))
             .collect()
     }
 
-    /// Draws the table at most `width` wide (`None`: as wide as it gets), and tells what is not in it.
-    pub fn draw(&self, out: &mut impl Write, width: Option<usize>) -> io::Result<()> {
-        if self.has_plans {
-            return self.draw_plans(out);
+    /// Renders the table within `width` columns (`None` for no limit), followed by notes on any
+    /// hidden columns and rows.
+    pub fn render(&self, out: &mut impl Write, width: Option<usize>) -> io::Result<()> {
+        if self.is_explain {
+            return self.render_plans(out);
         }
-        let left_out = self.draw_table(out, width)?;
-        if let Some(width) = width.filter(|_| !left_out.is_empty()) {
-            let (count, columns) = (left_out.len(), if left_out.len() == 1 { "column" } else { "columns" });
-            let told = format!("… {count} more {columns} ({}): {}", self.shown_by, left_out.join(", "));
-            writeln!(out, "{}", truncate_str(&told, width, "…"))?;
+        let hidden = self.render_grid(out, width)?;
+        if let Some(width) = width.filter(|_| !hidden.is_empty()) {
+            let (count, columns) = (hidden.len(), if hidden.len() == 1 { "column" } else { "columns" });
+            let note = format!("… {count} more {columns} ({}): {}", self.hidden_columns_hint, hidden.join(", "));
+            writeln!(out, "{}", truncate_str(&note, width, "…"))?;
         }
-        self.rest(out)
+        self.render_omitted_rows_note(out)
     }
 
-    /// Draws the table alone; gives the names of the columns that it has no room for.
-    pub fn draw_table(&self, out: &mut impl Write, width: Option<usize>) -> io::Result<Vec<&str>> {
+    /// Renders the table without notes and returns the names of the hidden columns.
+    pub fn render_grid(&self, out: &mut impl Write, width: Option<usize>) -> io::Result<Vec<&str>> {
         if self.names.is_empty() {
             return Ok(Vec::new());
         }
-        let columns = fit(&self.widest_cells(), &self.spare, width);
+        let columns = fit_columns(&self.column_widths(), &self.hide_first, width);
         let rule = |left: &str, middle: &str, right: &str| {
             let parts: Vec<String> = columns.iter().map(|c| "─".repeat(c.width + 2)).collect();
             format!("{left}{}{right}\n", parts.join(middle))
         };
         out.write_all(rule("┌", "┬", "┐").as_bytes())?;
-        self.line(out, &columns, |i| &self.names[i])?;
+        self.render_row(out, &columns, |i| &self.names[i])?;
         out.write_all(rule("├", "┼", "┤").as_bytes())?;
         for row in &self.rows {
-            self.line(out, &columns, |i| &row[i])?;
+            self.render_row(out, &columns, |i| &row[i])?;
         }
         out.write_all(rule("└", "┴", "┘").as_bytes())?;
-        let is_left_out = |column: usize| !columns.iter().any(|shown| shown.column == Some(column));
-        Ok(self.names.iter().enumerate().filter(|(column, _)| is_left_out(*column)).map(|(_, name)| name.as_str()).collect())
+        let is_hidden = |column: usize| !columns.iter().any(|layout| layout.column == Some(column));
+        Ok(self.names.iter().enumerate().filter(|(column, _)| is_hidden(*column)).map(|(_, name)| name.as_str()).collect())
     }
 
-    /// Draws each row as a block of `name value` lines.
-    pub fn draw_expanded(&self, out: &mut impl Write) -> io::Result<()> {
-        if self.has_plans {
-            return self.draw_plans(out);
+    /// Renders each row as a block of `name value` lines.
+    pub fn render_expanded(&self, out: &mut impl Write) -> io::Result<()> {
+        if self.is_explain {
+            return self.render_plans(out);
         }
         let widest = self.names.iter().map(|n| measure_text_width(n)).max().unwrap_or(0);
         for (number, row) in self.rows.iter().enumerate() {
@@ -144,34 +172,35 @@ impl Sheet {
                 writeln!(out, "{}{name}  {cell}", " ".repeat(widest - measure_text_width(name)))?;
             }
         }
-        self.rest(out)
+        self.render_omitted_rows_note(out)
     }
 
-    /// Nothing is cut: shards and nodes stand at the end of the longest lines.
-    fn draw_plans(&self, out: &mut impl Write) -> io::Result<()> {
+    /// Renders plans without truncation, because shards and nodes appear at the end of the longest
+    /// lines.
+    fn render_plans(&self, out: &mut impl Write) -> io::Result<()> {
         for row in &self.rows {
             writeln!(out, "─── {} ───\n{}", row[0], row[1])?;
         }
-        self.rest(out)
+        self.render_omitted_rows_note(out)
     }
 
-    fn rest(&self, out: &mut impl Write) -> io::Result<()> {
-        match self.total - self.rows.len() as u64 {
+    fn render_omitted_rows_note(&self, out: &mut impl Write) -> io::Result<()> {
+        match self.total_rows - self.rows.len() as u64 {
             0 => Ok(()),
-            more => writeln!(out, "… {} more rows; --format csv prints all, LIMIT asks for fewer", thousands(more)),
+            more => writeln!(out, "… {} more rows; use --format csv to print all, or add a LIMIT", format_thousands(more)),
         }
     }
 
-    fn line<'a>(&'a self, out: &mut impl Write, columns: &[Shown], cell: impl Fn(usize) -> &'a String) -> io::Result<()> {
+    fn render_row<'a>(&'a self, out: &mut impl Write, columns: &[ColumnLayout], cell: impl Fn(usize) -> &'a String) -> io::Result<()> {
         let mut text = String::from("│");
-        for shown in columns {
-            let Some(index) = shown.column else {
+        for layout in columns {
+            let Some(index) = layout.column else {
                 text.push_str(" … │");
                 continue;
             };
-            let cell = truncate_str(cell(index), shown.width, "…");
-            let pad = " ".repeat(shown.width.saturating_sub(measure_text_width(&cell)));
-            let (before, after) = if self.right[index] { (pad.as_str(), "") } else { ("", pad.as_str()) };
+            let cell = truncate_str(cell(index), layout.width, "…");
+            let pad = " ".repeat(layout.width.saturating_sub(measure_text_width(&cell)));
+            let (before, after) = if self.right_aligned[index] { (pad.as_str(), "") } else { ("", pad.as_str()) };
             text.push_str(&format!(" {before}{cell}{after} │"));
         }
         text.push('\n');
@@ -179,73 +208,75 @@ impl Sheet {
     }
 }
 
-/// A column as drawn; `None` stands for those left out.
+/// Layout of one displayed column. A `column` of `None` is the placeholder for the hidden columns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Shown {
+struct ColumnLayout {
     column: Option<usize>,
     width: usize,
 }
 
-/// Cuts the widest columns until the table fits, then leaves out the `spare` ones, then others in the middle, then cuts what is left as
-/// far as it says anything.
-fn fit(natural: &[usize], spare: &[usize], width: Option<usize>) -> Vec<Shown> {
-    let mut shown: Vec<Shown> = natural.iter().enumerate().map(|(i, width)| Shown { column: Some(i), width: *width }).collect();
-    let Some(room) = width else { return shown };
-    cut_widest(&mut shown, room);
-    for column in spare {
-        if width_of(&shown) <= room {
+/// Fits the columns into `width`. Truncates the widest columns, then hides those in `hide_first`,
+/// then hides middle columns, and finally truncates the rest down to `MIN_COLUMN_WIDTH`.
+fn fit_columns(natural: &[usize], hide_first: &[usize], width: Option<usize>) -> Vec<ColumnLayout> {
+    let mut layout: Vec<ColumnLayout> =
+        natural.iter().enumerate().map(|(i, width)| ColumnLayout { column: Some(i), width: *width }).collect();
+    let Some(max_width) = width else { return layout };
+    narrow_widest(&mut layout, max_width);
+    for column in hide_first {
+        if layout_width(&layout) <= max_width {
             break;
         }
-        shown.retain(|s| s.column != Some(*column));
-        // The others may have its room.
-        shown.iter_mut().for_each(|s| s.width = s.column.map_or(s.width, |i| natural[i]));
-        cut_widest(&mut shown, room);
+        layout.retain(|s| s.column != Some(*column));
+        // Redistribute the freed width to the remaining columns.
+        layout.iter_mut().for_each(|s| s.width = s.column.map_or(s.width, |i| natural[i]));
+        narrow_widest(&mut layout, max_width);
     }
-    let mut cut_at = None;
-    while shown.len() > 2 && width_of(&shown) + if cut_at.is_some() { 4 } else { 0 } > room {
-        let middle = shown.len() / 2;
-        shown.remove(middle);
-        cut_at = Some(middle);
+    let mut hidden_at = None;
+    while layout.len() > 2 && layout_width(&layout) + if hidden_at.is_some() { 4 } else { 0 } > max_width {
+        let middle = layout.len() / 2;
+        layout.remove(middle);
+        hidden_at = Some(middle);
     }
-    if let Some(middle) = cut_at {
-        shown.insert(middle, Shown { column: None, width: 1 });
+    if let Some(middle) = hidden_at {
+        layout.insert(middle, ColumnLayout { column: None, width: 1 });
     }
-    while width_of(&shown) > room {
-        let Some(widest) = shown.iter_mut().max_by_key(|s| s.width).filter(|s| s.width > LEAST) else { break };
+    while layout_width(&layout) > max_width {
+        let Some(widest) = layout.iter_mut().max_by_key(|s| s.width).filter(|s| s.width > MIN_COLUMN_WIDTH) else { break };
         widest.width -= 1;
     }
-    shown
+    layout
 }
 
-/// How wide a table of these columns is, with its frame.
-fn width_of(shown: &[Shown]) -> usize {
-    shown.iter().map(|s| s.width + 3).sum::<usize>() + 1
+/// Returns the total width of `layout`, including borders.
+fn layout_width(layout: &[ColumnLayout]) -> usize {
+    layout.iter().map(|s| s.width + 3).sum::<usize>() + 1
 }
 
-/// Cuts the widest columns until there is room for all, or none is wider than `NARROWEST`.
-fn cut_widest(shown: &mut [Shown], room: usize) {
-    while width_of(shown) > room {
-        let widest = shown.iter().map(|s| s.width).max().unwrap_or(0);
-        if widest <= NARROWEST {
+/// Narrows the widest columns until the table fits or none is wider than
+/// `PREFERRED_MIN_COLUMN_WIDTH`.
+fn narrow_widest(layout: &mut [ColumnLayout], max_width: usize) {
+    while layout_width(layout) > max_width {
+        let widest = layout.iter().map(|s| s.width).max().unwrap_or(0);
+        if widest <= PREFERRED_MIN_COLUMN_WIDTH {
             break;
         }
-        let second = shown.iter().map(|s| s.width).filter(|w| *w < widest).max().unwrap_or(0).max(NARROWEST);
-        let sharing = shown.iter().filter(|s| s.width == widest).count();
-        let cut = (width_of(shown) - room).div_ceil(sharing).min(widest - second).max(1);
-        shown.iter_mut().filter(|s| s.width == widest).for_each(|s| s.width -= cut);
+        let second = layout.iter().map(|s| s.width).filter(|w| *w < widest).max().unwrap_or(0).max(PREFERRED_MIN_COLUMN_WIDTH);
+        let widest_count = layout.iter().filter(|s| s.width == widest).count();
+        let reduction = (layout_width(layout) - max_width).div_ceil(widest_count).min(widest - second).max(1);
+        layout.iter_mut().filter(|s| s.width == widest).for_each(|s| s.width -= reduction);
     }
 }
 
-/// Text without anything that a terminal would obey.
-pub fn printable(text: &str) -> String {
+/// Escapes control characters, so that `text` is safe to print to a terminal.
+pub fn escape_control_chars(text: &str) -> String {
     if !text.chars().any(char::is_control) {
         return text.to_owned();
     }
     text.chars().flat_map(|c| if c.is_control() { c.escape_default().collect::<Vec<_>>() } else { vec![c] }).collect()
 }
 
-/// `61520` as `61,520`.
-pub fn thousands(number: u64) -> String {
+/// Formats a number with thousands separators: `61520` becomes `61,520`.
+pub fn format_thousands(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::with_capacity(digits.len() + digits.len() / 3);
     for (i, digit) in digits.chars().enumerate() {
@@ -257,7 +288,7 @@ pub fn thousands(number: u64) -> String {
     text
 }
 
-/// How wide standard output is, if it is a terminal.
+/// Returns the width of stdout, or `None` if it is not a terminal.
 pub fn terminal_width() -> Option<usize> {
     let term = console::Term::stdout();
     term.is_term().then(|| usize::from(term.size().1).max(20))
@@ -271,26 +302,26 @@ mod tests {
 
     use super::*;
 
-    fn sheet() -> Sheet {
+    fn sample_table() -> TextTable {
         let batch = RecordBatch::try_from_iter([
             ("time", Arc::new(TimestampNanosecondArray::from(vec![0, 1_500_000_000])) as ArrayRef),
             ("device_id", Arc::new(StringViewArray::from(vec![Some("phone-1"), None]))),
             ("level", Arc::new(Float64Array::from(vec![71.5, 8.0]))),
         ])
         .unwrap();
-        let mut sheet = Sheet::new(&batch.schema(), 10);
-        sheet.push(&batch).unwrap();
-        sheet
+        let mut table = TextTable::new(&batch.schema(), 10);
+        table.push(&batch).unwrap();
+        table
     }
 
-    fn drawn(sheet: &Sheet, width: Option<usize>) -> String {
+    fn render_to_string(table: &TextTable, width: Option<usize>) -> String {
         let mut out = Vec::new();
-        sheet.draw(&mut out, width).unwrap();
+        table.render(&mut out, width).unwrap();
         String::from_utf8(out).unwrap()
     }
 
     #[test]
-    fn a_table_is_drawn_with_boxes() {
+    fn table_is_rendered_with_borders() {
         let expected = "\
 ┌──────────────────────────┬───────────┬───────┐
 │ time                     │ device_id │ level │
@@ -299,63 +330,63 @@ mod tests {
 │ 1970-01-01T00:00:01.500Z │ NULL      │   8.0 │
 └──────────────────────────┴───────────┴───────┘
 ";
-        assert_eq!(drawn(&sheet(), None), expected);
+        assert_eq!(render_to_string(&sample_table(), None), expected);
     }
 
     #[test]
     fn every_line_fits_the_width() {
-        let mut wide = sheet();
+        let mut wide = sample_table();
         wide.rows[0][1] = "x".repeat(200);
         for width in 20..120 {
-            for line in drawn(&wide, Some(width)).lines() {
+            for line in render_to_string(&wide, Some(width)).lines() {
                 assert!(measure_text_width(line) <= width, "{width}: {line}");
             }
         }
     }
 
     #[test]
-    fn columns_in_the_middle_give_way_when_cutting_cells_is_not_enough() {
-        let shown = fit(&[30; 10], &[], Some(90));
-        assert_eq!(shown.first().unwrap().column, Some(0));
-        assert_eq!(shown.last().unwrap().column, Some(9));
-        assert_eq!(shown.iter().filter(|s| s.column.is_none()).count(), 1);
-        assert!(shown.iter().map(|s| s.width + 3).sum::<usize>() < 90);
+    fn middle_columns_are_hidden_when_truncation_is_not_enough() {
+        let layout = fit_columns(&[30; 10], &[], Some(90));
+        assert_eq!(layout.first().unwrap().column, Some(0));
+        assert_eq!(layout.last().unwrap().column, Some(9));
+        assert_eq!(layout.iter().filter(|s| s.column.is_none()).count(), 1);
+        assert!(layout.iter().map(|s| s.width + 3).sum::<usize>() < 90);
     }
 
     #[test]
-    fn spare_columns_give_way_first_and_leave_their_room_to_the_others() {
-        let kept = |width| fit(&[9, 9, 30, 9, 40], &[3, 1], Some(width)).iter().map(|s| (s.column, s.width)).collect::<Vec<_>>();
-        assert_eq!(kept(91), [(Some(0), 9), (Some(1), 9), (Some(2), 24), (Some(3), 9), (Some(4), 24)]);
-        assert_eq!(kept(90), [(Some(0), 9), (Some(1), 9), (Some(2), 29), (Some(4), 29)]);
-        assert_eq!(kept(70), [(Some(0), 9), (Some(2), 25), (Some(4), 25)]);
+    fn low_priority_columns_are_hidden_first_and_free_their_width() {
+        let visible = |width| fit_columns(&[9, 9, 30, 9, 40], &[3, 1], Some(width)).iter().map(|s| (s.column, s.width)).collect::<Vec<_>>();
+        assert_eq!(visible(91), [(Some(0), 9), (Some(1), 9), (Some(2), 24), (Some(3), 9), (Some(4), 24)]);
+        assert_eq!(visible(90), [(Some(0), 9), (Some(1), 9), (Some(2), 29), (Some(4), 29)]);
+        assert_eq!(visible(70), [(Some(0), 9), (Some(2), 25), (Some(4), 25)]);
     }
 
     #[test]
-    fn columns_that_are_left_out_are_counted_and_named() {
+    fn hidden_columns_are_counted_and_named() {
         let names = ["first", "second", "third", "fourth"];
-        let wide = Sheet::of_words(&names, vec![vec!["x".repeat(20); 4]]).with_spare(&["third", "first"]);
-        let last = |width| drawn(&wide, width).lines().last().map(str::to_owned).unwrap_or_default();
+        let wide = TextTable::from_strings(&names, vec![vec!["x".repeat(20); 4]]).with_hide_first(&["third", "first"]);
+        let last = |width| render_to_string(&wide, width).lines().last().map(str::to_owned).unwrap_or_default();
         assert_eq!(last(Some(80)), "… 1 more column (--format json prints all): third");
         assert_eq!(last(Some(60)), "… 2 more columns (--format json prints all): first, third");
         assert!(last(None).starts_with('└'));
     }
 
     #[test]
-    fn rows_beyond_the_kept_ones_are_counted_and_said() {
-        let rows = sheet();
-        let small = Sheet { rows: rows.rows[..1].to_vec(), ..rows };
-        assert!(drawn(&small, None).contains("… 1 more rows"));
+    fn omitted_rows_are_reported() {
+        let rows = sample_table();
+        let small = TextTable { rows: rows.rows[..1].to_vec(), ..rows };
+        assert!(render_to_string(&small, None).contains("… 1 more rows"));
     }
 
     #[test]
-    fn control_characters_never_reach_the_terminal() {
-        assert_eq!(printable("a\u{1b}[31mb\nc"), "a\\u{1b}[31mb\\nc");
+    fn control_characters_are_escaped() {
+        assert_eq!(escape_control_chars("a\u{1b}[31mb\nc"), "a\\u{1b}[31mb\\nc");
     }
 
     #[test]
     fn numbers_have_separators() {
         for (number, text) in [(0, "0"), (999, "999"), (1000, "1,000"), (61520, "61,520"), (1234567, "1,234,567")] {
-            assert_eq!(thousands(number), text);
+            assert_eq!(format_thousands(number), text);
         }
     }
 }

@@ -1,8 +1,9 @@
-//! What clients hear while a node starts.
+//! Responds to clients while the node is starting.
 //!
-//! Its port is taken early. Whoever comes waits in the kernel's queue for the doors to open, mostly for milliseconds. A node may
-//! also wait for its cluster, without end: after a few seconds it says so, by a 503 to every request. `/health` is no exception:
-//! who asks for it wants to know whether to send.
+//! The client port is bound early, so connections wait in the kernel's backlog, usually for
+//! milliseconds. A node can also wait indefinitely for its cluster, so after a few seconds every
+//! request receives a 503. That includes `/health`, which clients use to decide whether to send
+//! traffic.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -14,72 +15,73 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
-use ingest::RequestIds;
+use ingest::RequestIdGenerator;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio_rustls::TlsAcceptor;
 
 use crate::listen;
-use crate::tls::Tls;
+use crate::tls::ReloadableTls;
 
-/// Who comes during the first seconds of a start waits for its end.
-const UNSAID: Duration = Duration::from_secs(5);
-/// Connections that are answered at a time; others wait.
-const CONNECTIONS: usize = 64;
-/// From a connection's beginning to its end.
-const LONGEST: Duration = Duration::from_secs(10);
-/// After a failed `accept` the loop waits so long.
-const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
-const WHY: &str = "this node is starting: it reads its data or waits for other nodes of its cluster, and its log says for which";
+/// Initial period during which connections wait in the backlog instead of receiving a 503.
+const INITIAL_DELAY: Duration = Duration::from_secs(5);
+/// Maximum number of connections served concurrently. Others wait in the backlog.
+const MAX_CONNECTIONS: usize = 64;
+/// Maximum lifetime of a connection.
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
+/// Delay after a failed `accept`.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+const STARTING_MESSAGE: &str = "this node is starting: it is loading its data or waiting for other cluster nodes; see its log for details";
 
-/// Answers on `listener` until it is dropped.
-pub(crate) async fn answer(listener: &TcpListener, tls: Option<&Arc<Tls>>, ids: RequestIds) -> Infallible {
-    tokio::time::sleep(UNSAID).await;
-    let (free, ids) = (Arc::new(Semaphore::new(CONNECTIONS)), Arc::new(ids));
+/// Responds with 503 on `listener` until the future is dropped.
+pub(crate) async fn respond_unavailable(listener: &TcpListener, tls: Option<&Arc<ReloadableTls>>, ids: RequestIdGenerator) -> Infallible {
+    tokio::time::sleep(INITIAL_DELAY).await;
+    let (slots, ids) = (Arc::new(Semaphore::new(MAX_CONNECTIONS)), Arc::new(ids));
     loop {
-        let place = free.clone().acquire_owned().await.expect("the semaphore is never closed");
+        let permit = slots.clone().acquire_owned().await.expect("the semaphore is never closed");
         match listener.accept().await {
             Ok((stream, _)) => {
                 let (tls, ids) = (tls.cloned(), ids.clone());
                 tokio::spawn(async move {
-                    // Who is too slow hears nothing.
-                    let _ = tokio::time::timeout(LONGEST, serve(stream, tls, ids)).await;
-                    drop(place);
+                    // Slow clients are disconnected without a response.
+                    let _ = tokio::time::timeout(CONNECTION_TIMEOUT, serve(stream, tls, ids)).await;
+                    drop(permit);
                 });
             }
             Err(error) => {
-                tracing::warn!(%error, "could not accept a connection");
-                tokio::time::sleep(ACCEPT_AGAIN).await;
+                tracing::warn!(%error, "failed to accept connection");
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
     }
 }
 
-async fn serve(stream: TcpStream, tls: Option<Arc<Tls>>, ids: Arc<RequestIds>) {
+async fn serve(stream: TcpStream, tls: Option<Arc<ReloadableTls>>, ids: Arc<RequestIdGenerator>) {
     match tls {
-        None => talk(stream, ids).await,
+        None => serve_stream(stream, ids).await,
         Some(tls) => match TlsAcceptor::from(tls.server()).accept(stream).await {
-            Ok(stream) => talk(stream, ids).await,
-            Err(error) => tracing::debug!(%error, "a TLS handshake failed"),
+            Ok(stream) => serve_stream(stream, ids).await,
+            Err(error) => tracing::debug!(%error, "TLS handshake failed"),
         },
     }
 }
 
-async fn talk<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(stream: S, ids: Arc<RequestIds>) {
-    let refuse = service_fn(|request: Request<Incoming>| {
+async fn serve_stream<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(stream: S, ids: Arc<RequestIdGenerator>) {
+    let service = service_fn(|request: Request<Incoming>| {
         let id = ids.next();
         async move {
-            // Many clients listen only once they have said all.
-            let (head, mut body) = request.into_parts();
+            // Drain the body first, because many clients read the response only after sending the
+            // entire request.
+            let (parts, mut body) = request.into_parts();
             while let Some(Ok(_)) = body.frame().await {}
-            Ok::<_, Infallible>(listen::not_yet(&head.uri, WHY, id))
+            Ok::<_, Infallible>(listen::starting_response(&parts.uri, STARTING_MESSAGE, id))
         }
     });
     let mut builder = auto::Builder::new(TokioExecutor::new());
-    // The next request is for the doors.
+    // Disable keep-alive, so that the next request can reach the real listener.
     builder.http1().keep_alive(false).half_close(true);
-    if let Err(error) = builder.serve_connection(TokioIo::new(stream), refuse).await {
-        tracing::debug!(%error, "a connection ended badly");
+    if let Err(error) = builder.serve_connection(TokioIo::new(stream), service).await {
+        tracing::debug!(%error, "connection closed with error");
     }
 }

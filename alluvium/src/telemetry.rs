@@ -1,7 +1,8 @@
-//! Watching the program: logs on standard error, figures at `/metrics`.
+//! Logging to stderr and the `/metrics` endpoint.
 //!
-//! Logs are text for eyes or one JSON object a line. Figures of every crate are registered in one [`Registry`], read by
-//! `GET /metrics`; those of the process come from `/proc` when they are asked for.
+//! Logs are human-readable text or one JSON object per line. All crates register their metrics in
+//! one [`Registry`], which `GET /metrics` serves. Process metrics are read from `/proc` on each
+//! scrape.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -23,32 +24,35 @@ use tracing_subscriber::fmt::format::FmtSpan;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
-use crate::exit::Exit;
-use crate::traces::Traces;
+use crate::exit::ExitError;
+use crate::traces::TraceExporter;
 
-/// How logs look.
+/// Log output format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum LogFormat {
-    /// For eyes.
+    /// Human-readable text
     Text,
-    /// One object a line.
+    /// One JSON object per line
     Json,
 }
 
-/// What is logged, from its text.
-pub(crate) fn filter(text: &str) -> Result<EnvFilter, String> {
-    let refused = |why: &str| format!("not understood ({why}); write it like info or info,storage=debug");
-    // A blank before a word would be taken for a part of it.
+/// Parses a log filter, and adds directives that silence noisy dependencies.
+pub(crate) fn parse_filter(text: &str) -> Result<EnvFilter, String> {
+    let invalid_filter = |reason: &str| format!("{reason}; expected a filter such as info or info,storage=debug");
+    // Leading whitespace would be parsed as part of a directive.
     let parts: Vec<&str> = text.split(',').map(str::trim).collect();
-    // A word alone that is no level names a part of the program, and nothing else is logged then: `warning` would hide all errors. So
-    // would no word at all, which is read as a level and left out of the filter.
-    let is_clear = |part: &str| part.contains(['=', '[', ']', '}']) || (!part.is_empty() && part.parse::<LevelFilter>().is_ok());
-    if let Some(part) = parts.iter().copied().find(|part| !is_clear(part)) {
-        return Err(refused(&format!("'{part}' is none of off, error, warn, info, debug, trace")));
+    // A bare word that is not a level is parsed as a target and disables all other logs, so a typo
+    // such as `warning` would hide all errors. An empty directive has the same effect: it parses as
+    // a level but is omitted from the filter.
+    let is_unambiguous = |part: &str| part.contains(['=', '[', ']', '}']) || (!part.is_empty() && part.parse::<LevelFilter>().is_ok());
+    if let Some(part) = parts.iter().copied().find(|part| !is_unambiguous(part)) {
+        return Err(invalid_filter(&format!("'{part}' is not a log level (off, error, warn, info, debug, trace)")));
     }
-    // openraft tells each step of each election at info; what matters of it our own crates say. Of a group that has stopped
-    // it calls it an error that somebody still asks, or that a heartbeat is answered: who asked is told, and asks another. h2 warns of
-    // each call that was given up while this node was held up. DataFusion and its parser tell hundreds of lines of each query at debug.
+    // openraft logs every election step at info level, and alluvium logs the relevant events
+    // itself. It also logs errors for requests and heartbeat responses that reach a stopped group,
+    // although the caller is notified and retries elsewhere. h2 warns about every call that was
+    // cancelled while this process was paused. DataFusion and sqlparser log hundreds of lines per
+    // query at debug level.
     let quiet = [
         ("openraft", "openraft=error,openraft::raft=off,openraft::core::heartbeat=off,"),
         ("h2", "h2=error,"),
@@ -56,31 +60,33 @@ pub(crate) fn filter(text: &str) -> Result<EnvFilter, String> {
         ("sqlparser", "sqlparser=warn,"),
     ];
     let quiet: String = quiet.into_iter().filter(|(name, _)| !text.contains(name)).map(|(_, directives)| directives).collect();
-    EnvFilter::try_new(format!("{quiet}{}", parts.join(","))).map_err(|e| refused(&e.to_string()))
+    EnvFilter::try_new(format!("{quiet}{}", parts.join(","))).map_err(|e| invalid_filter(&e.to_string()))
 }
 
-/// Starts logging to standard error, and to the collector of traces; once per process.
-pub fn start_logging(format: LogFormat, filter: &str, traces: Option<&Traces>) -> Result<(), Exit> {
-    let filter = self::filter(filter).map_err(|why| Exit::Usage(format!("the log filter '{filter}' is {why}")))?;
+/// Initializes logging to stderr and, if `traces` is given, trace export. Can be called only once
+/// per process.
+pub fn init_logging(format: LogFormat, filter: &str, traces: Option<&TraceExporter>) -> Result<(), ExitError> {
+    let filter = self::parse_filter(filter).map_err(|reason| ExitError::Usage(format!("invalid log filter '{filter}': {reason}")))?;
     let layer = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_span_events(FmtSpan::NONE);
-    let registry = tracing_subscriber::registry().with(filter).with(traces.map(Traces::layer));
+    let registry = tracing_subscriber::registry().with(filter).with(traces.map(TraceExporter::layer));
     let started = match format {
         LogFormat::Text => registry.with(layer.with_ansi(console::colors_enabled_stderr())).try_init(),
         LogFormat::Json => registry.with(layer.json().flatten_event(true)).try_init(),
     };
-    started.map_err(|e| Exit::Failed(format!("could not start logging: {e}")))
+    started.map_err(|e| ExitError::Failed(format!("could not initialize logging: {e}")))
 }
 
-/// A registry that has what every alluvium process has: `alluvium_build_info` and `alluvium_process_*`.
+/// Creates a registry with the metrics common to all alluvium processes: `alluvium_build_info` and
+/// `alluvium_process_*`.
 pub fn registry() -> Registry {
     let mut registry = Registry::default();
     let build = Info::new(vec![("version", env!("CARGO_PKG_VERSION"))]);
-    registry.register("alluvium_build", "The running program", build);
-    registry.register_collector(Box::new(Process));
+    registry.register("alluvium_build", "Build information", build);
+    registry.register_collector(Box::new(ProcessCollector));
     registry
 }
 
-/// The route `/metrics`.
+/// Builds the router for `/metrics`.
 pub fn router(registry: Registry) -> Router {
     Router::new().route("/metrics", get(metrics)).with_state(Arc::new(registry))
 }
@@ -90,19 +96,21 @@ const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset
 
 async fn metrics(State(registry): State<Arc<Registry>>, headers: HeaderMap) -> impl IntoResponse {
     let mut text = String::new();
-    // Writing into a string does not fail; a collector that does leaves a text that the reader refuses.
+    // Writing to a `String` cannot fail. If a collector fails, the output is truncated and the
+    // scraper rejects it.
     let _ = prometheus_client::encoding::text::encode(&mut text, &registry);
     let accept = headers.get(header::ACCEPT).and_then(|v| v.to_str().ok()).unwrap_or_default();
     if accept.contains("application/openmetrics-text") {
         ([(header::CONTENT_TYPE, OPEN_METRICS)], text)
     } else {
-        ([(header::CONTENT_TYPE, PROMETHEUS_TEXT)], prometheus_text(&text))
+        ([(header::CONTENT_TYPE, PROMETHEUS_TEXT)], to_prometheus_text(&text))
     }
 }
 
-/// OpenMetrics as Prometheus' older text: there a counter's name ends with `_total` in its `# TYPE` line too, an info is
-/// a gauge, and there is neither unit nor end mark.
-fn prometheus_text(open_metrics: &str) -> String {
+/// Converts OpenMetrics to the Prometheus text format. In that format a counter's `# TYPE` line
+/// includes the `_total` suffix, info metrics are gauges, and there are no `# UNIT` or `# EOF`
+/// lines.
+fn to_prometheus_text(open_metrics: &str) -> String {
     let mut text = String::with_capacity(open_metrics.len());
     let mut help = None;
     for line in open_metrics.lines() {
@@ -115,8 +123,8 @@ fn prometheus_text(open_metrics: &str) -> String {
                 "unknown" => ("", "untyped"),
                 other => ("", other),
             };
-            if let Some((_, words)) = help.filter(|(named, _)| *named == name) {
-                let _ = writeln!(text, "# HELP {name}{suffix} {words}");
+            if let Some((_, help_text)) = help.filter(|(help_name, _)| *help_name == name) {
+                let _ = writeln!(text, "# HELP {name}{suffix} {help_text}");
             }
             let _ = writeln!(text, "# TYPE {name}{suffix} {kind}");
         } else if !line.starts_with("# ") {
@@ -127,29 +135,40 @@ fn prometheus_text(open_metrics: &str) -> String {
     text
 }
 
-/// Figures of this process, read from `/proc` at each scrape; absent where there is no `/proc`.
+/// Collector for process metrics, read from `/proc` on each scrape. Reports nothing if `/proc` is
+/// unavailable.
 #[derive(Debug)]
-struct Process;
+struct ProcessCollector;
 
-impl Collector for Process {
+impl Collector for ProcessCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
         if let Some(bytes) = resident_bytes() {
-            gauge(&mut encoder, "alluvium_process_resident_memory_bytes", "Memory in use", bytes as i64)?;
+            encode_gauge(&mut encoder, "alluvium_process_resident_memory_bytes", "Resident memory size in bytes", bytes as i64)?;
         }
         if let Some(seconds) = cpu_seconds() {
             let counter = ConstCounter::new(seconds);
-            let metric = encoder.encode_descriptor("alluvium_process_cpu_seconds", "CPU time used", None, counter.metric_type())?;
+            let metric = encoder.encode_descriptor(
+                "alluvium_process_cpu_seconds",
+                "Total user and system CPU time in seconds",
+                None,
+                counter.metric_type(),
+            )?;
             counter.encode(metric)?;
         }
         if let Ok(entries) = std::fs::read_dir("/proc/self/fd") {
-            // The listing itself holds one.
-            gauge(&mut encoder, "alluvium_process_open_fds", "Open files and sockets", entries.count().saturating_sub(1) as i64)?;
+            // Exclude the descriptor used for the listing itself.
+            encode_gauge(
+                &mut encoder,
+                "alluvium_process_open_fds",
+                "Number of open file descriptors",
+                entries.count().saturating_sub(1) as i64,
+            )?;
         }
         Ok(())
     }
 }
 
-fn gauge(encoder: &mut DescriptorEncoder<'_>, name: &str, help: &str, value: i64) -> Result<(), std::fmt::Error> {
+fn encode_gauge(encoder: &mut DescriptorEncoder<'_>, name: &str, help: &str, value: i64) -> Result<(), std::fmt::Error> {
     let gauge = ConstGauge::new(value);
     gauge.encode(encoder.encode_descriptor(name, help, None, gauge.metric_type())?)
 }
@@ -160,13 +179,14 @@ fn resident_bytes() -> Option<u64> {
     Some(line.trim().strip_suffix(" kB")?.parse::<u64>().ok()? * 1024)
 }
 
-/// Linux counts CPU time for programs in hundredths of a second, whatever the kernel's own tick is.
+/// Linux reports CPU time to user space in units of 1/100 s (`USER_HZ`), regardless of the kernel's
+/// tick rate.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// User and system time of all threads, those that ended included.
+/// Returns the user and system CPU time of all threads, including those that have exited.
 fn cpu_seconds() -> Option<f64> {
     let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
-    // The second field is the program's name in parentheses and may hold spaces.
+    // The second field is the executable name in parentheses and may contain spaces.
     let after_name = stat.rsplit_once(')')?.1;
     let mut fields = after_name.split_whitespace().skip(11);
     let user: u64 = fields.next()?.parse().ok()?;
@@ -179,12 +199,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_filter_that_would_hide_all_errors_by_mistake_is_refused() {
+    fn filter_that_would_hide_all_errors_is_rejected() {
         for text in ["info", "WARN", "2", "off", "info,storage=debug", "storage=debug, info", "info,[request]=debug", "datafusion=debug"] {
-            assert!(filter(text).is_ok(), "{text:?}");
+            assert!(parse_filter(text).is_ok(), "{text:?}");
         }
         for text in ["", "warning", "verbose", "inf", "info,storage", "info debug", "["] {
-            assert!(filter(text).is_err(), "{text:?}");
+            assert!(parse_filter(text).is_err(), "{text:?}");
         }
     }
 
@@ -196,7 +216,7 @@ mod tests {
         registry.register("alluvium_lines", "Lines", counter);
         let mut open = String::new();
         prometheus_client::encoding::text::encode(&mut open, &registry).unwrap();
-        let text = prometheus_text(&open);
+        let text = to_prometheus_text(&open);
         for line in [
             "# TYPE alluvium_lines_total counter",
             "alluvium_lines_total 3",

@@ -1,9 +1,11 @@
-//! Traces: each request's span, sent to whoever collects them, under the trace that its client has begun.
+//! OpenTelemetry export of request spans, as part of the client's trace.
 //!
-//! Where `OTEL_EXPORTER_OTLP_ENDPOINT` (or `…_TRACES_ENDPOINT`) is set, spans that the log filter lets through are sent there
-//! by OTLP over gRPC, in batches, beside the work; what the collector does not take in time is dropped, never waited for.
-//! The other `OTEL_…` variables have the meaning that OpenTelemetry gives them; a protocol other than `grpc` is refused. A collector
-//! that cannot be used is no reason for a node not to start.
+//! If `OTEL_EXPORTER_OTLP_ENDPOINT` or `OTEL_EXPORTER_OTLP_TRACES_ENDPOINT` is set, spans that pass
+//! the log filter are exported in background batches using OTLP over gRPC. Spans that the collector
+//! does not accept in time are dropped; requests never wait for it.
+//!
+//! The other `OTEL_*` variables have their standard meanings, but the only supported protocol is
+//! `grpc`. An unusable collector does not prevent the node from starting.
 
 use std::io;
 use std::path::PathBuf;
@@ -19,83 +21,87 @@ use tracing_subscriber::registry::LookupSpan;
 
 use crate::tls;
 
-/// The first that is set says where the collector is.
-const ENDPOINTS: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT"];
-/// The first that is set says how it wants to be spoken to.
-const PROTOCOLS: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "OTEL_EXPORTER_OTLP_PROTOCOL"];
-/// The first that is set names the authorities that may vouch for it; else everyone's may.
-const AUTHORITIES: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_CERTIFICATE", "OTEL_EXPORTER_OTLP_CERTIFICATE"];
-const SERVICE: &str = "alluvium";
+/// Environment variables for the collector endpoint, in order of precedence.
+const ENDPOINT_VARS: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT"];
+/// Environment variables for the export protocol, in order of precedence.
+const PROTOCOL_VARS: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "OTEL_EXPORTER_OTLP_PROTOCOL"];
+/// Environment variables for the collector's CA file, in order of precedence. The default is the
+/// system CA bundle.
+const CA_FILE_VARS: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_CERTIFICATE", "OTEL_EXPORTER_OTLP_CERTIFICATE"];
+const SERVICE_NAME: &str = "alluvium";
 
-/// Why no traces are sent although there is a collector.
+/// Error setting up trace export to a configured collector.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Its address, or something else about it, is wrong.
+    /// The endpoint or another exporter setting is invalid.
     #[error(transparent)]
     Collector(#[from] ExporterBuildError),
-    /// It wants to be spoken to in a way that is not known here.
-    #[error("OTLP is spoken over gRPC only, not {protocol}: name the collector's gRPC port, mostly 4317, and set the protocol to grpc")]
+    /// The configured protocol is not supported.
+    #[error(
+        "unsupported OTLP protocol {protocol}: only gRPC is supported; set the protocol to grpc and use the collector's gRPC port (usually 4317)"
+    )]
     Protocol {
-        /// The way.
+        /// Configured protocol.
         protocol: String,
     },
-    /// The file of those who may vouch for it.
-    #[error("could not read certificate authorities from {}: {why}", path.display())]
-    Authorities {
-        /// The file.
+    /// The collector's CA file could not be read.
+    #[error("could not read CA certificates from {}: {reason}", path.display())]
+    CaFile {
+        /// Path of the file.
         path: PathBuf,
-        /// The system's reason.
-        why: io::Error,
+        /// Underlying error.
+        reason: io::Error,
     },
 }
 
-/// Traces on their way; what is still here is sent by [`end`](Traces::end).
+/// OTLP trace exporter. Call [`shutdown`](TraceExporter::shutdown) to flush buffered spans.
 #[derive(Debug)]
-pub struct Traces {
+pub struct TraceExporter {
     provider: SdkTracerProvider,
 }
 
-impl Traces {
-    /// Sends to the collector of the environment, if there is one. Must be called inside the runtime that sends.
-    pub fn to_collector() -> Result<Option<Traces>, Error> {
-        let is_disabled = first_set(&["OTEL_SDK_DISABLED"]).is_some_and(|value| value.trim().eq_ignore_ascii_case("true"));
-        let Some(endpoint) = first_set(&ENDPOINTS).filter(|_| !is_disabled) else { return Ok(None) };
-        if let Some(protocol) = first_set(&PROTOCOLS).filter(|protocol| !protocol.trim().eq_ignore_ascii_case("grpc")) {
+impl TraceExporter {
+    /// Creates an exporter if the environment configures a collector. Must be called within the
+    /// Tokio runtime that will send the spans.
+    pub fn from_env() -> Result<Option<TraceExporter>, Error> {
+        let is_disabled = first_env_value(&["OTEL_SDK_DISABLED"]).is_some_and(|value| value.trim().eq_ignore_ascii_case("true"));
+        let Some(endpoint) = first_env_value(&ENDPOINT_VARS).filter(|_| !is_disabled) else { return Ok(None) };
+        if let Some(protocol) = first_env_value(&PROTOCOL_VARS).filter(|protocol| !protocol.trim().eq_ignore_ascii_case("grpc")) {
             return Err(Error::Protocol { protocol });
         }
         let mut exporter = SpanExporter::builder().with_tonic();
         if !endpoint.starts_with("http://") {
-            exporter = exporter.with_tls_config(trusted()?);
+            exporter = exporter.with_tls_config(collector_tls_config()?);
         }
         let exporter = exporter.build()?;
-        // OTEL_SERVICE_NAME wins over this.
+        // `OTEL_SERVICE_NAME` overrides the default service name.
         let resource = match std::env::var_os("OTEL_SERVICE_NAME") {
             Some(_) => Resource::builder().build(),
-            None => Resource::builder().with_service_name(SERVICE).build(),
+            None => Resource::builder().with_service_name(SERVICE_NAME).build(),
         };
-        Ok(Some(Traces { provider: SdkTracerProvider::builder().with_batch_exporter(exporter).with_resource(resource).build() }))
+        Ok(Some(TraceExporter { provider: SdkTracerProvider::builder().with_batch_exporter(exporter).with_resource(resource).build() }))
     }
 
-    /// What turns spans into traces.
+    /// Returns the `tracing` layer that exports spans.
     pub fn layer<S: Subscriber + for<'span> LookupSpan<'span>>(&self) -> OpenTelemetryLayer<S, Tracer> {
-        tracing_opentelemetry::layer().with_tracer(self.provider.tracer(SERVICE))
+        tracing_opentelemetry::layer().with_tracer(self.provider.tracer(SERVICE_NAME))
     }
 
-    /// Sends what is left; waits for it a few seconds at most.
-    pub fn end(self) {
+    /// Flushes buffered spans, waiting a few seconds at most.
+    pub fn shutdown(self) {
         if let Err(error) = self.provider.shutdown() {
-            tracing::warn!(%error, "the last traces were not sent");
+            tracing::warn!(%error, "failed to flush traces");
         }
     }
 }
 
-fn first_set(names: &[&str]) -> Option<String> {
+fn first_env_value(names: &[&str]) -> Option<String> {
     names.iter().filter_map(std::env::var_os).map(|value| value.to_string_lossy().into_owned()).find(|value| !value.is_empty())
 }
 
-fn trusted() -> Result<ClientTlsConfig, Error> {
+fn collector_tls_config() -> Result<ClientTlsConfig, Error> {
     let tls = ClientTlsConfig::new();
-    let Some(path) = first_set(&AUTHORITIES).map(PathBuf::from).or_else(tls::everyones_authorities) else { return Ok(tls) };
-    let authorities = std::fs::read(&path).map_err(|why| Error::Authorities { path, why })?;
-    Ok(tls.ca_certificate(Certificate::from_pem(authorities)))
+    let Some(path) = first_env_value(&CA_FILE_VARS).map(PathBuf::from).or_else(tls::system_ca_path) else { return Ok(tls) };
+    let ca_pem = std::fs::read(&path).map_err(|reason| Error::CaFile { path, reason })?;
+    Ok(tls.ca_certificate(Certificate::from_pem(ca_pem)))
 }

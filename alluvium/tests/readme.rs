@@ -1,7 +1,8 @@
-//! The commands of the README do what the README shows.
+//! Checks that the commands in the README produce the documented output.
 //!
-//! Each `$ command` of a `console` block is run; the lines below it must be in its output. The server of the README is
-//! the test's own, on a free port; the release binary is the one under test.
+//! Each `$ command` in a `console` block is run, and the lines below it must appear in its output.
+//! The README's server URL is replaced with a test node on a free port, and the release binary with
+//! the binary under test.
 
 mod program;
 
@@ -9,51 +10,51 @@ use std::process::Command;
 
 use program::{RunningNode, run};
 
-struct Shown {
+struct Example {
     command: String,
     output: Vec<String>,
 }
 
-fn shown_in_readme() -> Vec<Shown> {
-    let readme = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../README.md")).expect("the README is there");
-    let mut shown: Vec<Shown> = Vec::new();
-    let mut inside = false;
+fn readme_examples() -> Vec<Example> {
+    let readme = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../README.md")).expect("failed to read the README");
+    let mut examples: Vec<Example> = Vec::new();
+    let mut in_console_block = false;
     for line in readme.lines() {
         if line.starts_with("```") {
-            inside = line == "```console";
-        } else if inside {
+            in_console_block = line == "```console";
+        } else if in_console_block {
             match line.strip_prefix("$ ") {
-                Some(command) => shown.push(Shown { command: command.to_owned(), output: Vec::new() }),
-                None => shown.last_mut().expect("output follows a command").output.push(line.to_owned()),
+                Some(command) => examples.push(Example { command: command.to_owned(), output: Vec::new() }),
+                None => examples.last_mut().expect("output follows a command").output.push(line.to_owned()),
             }
         }
     }
-    shown
+    examples
 }
 
 #[test]
-fn the_readme_shows_what_happens() {
-    let shown = shown_in_readme();
-    assert!(shown.len() >= 4, "the README shows how to start, write and ask");
+fn readme_examples_produce_documented_output() {
+    let examples = readme_examples();
+    assert!(examples.len() >= 4, "the README must show how to start, write and query");
     let dir = tempfile::tempdir().unwrap();
     let node = RunningNode::start(dir.path(), &[]);
-    let program = env!("CARGO_BIN_EXE_alluvium");
-    for Shown { command, output } in shown.iter().filter(|s| !s.command.starts_with("cargo ")) {
-        let here = command.replace("target/release/alluvium", program).replace("http://127.0.0.1:2558", &node.url);
-        let ran = Command::new("sh").args(["-c", &here]).env("ALLUVIUM_URL", &node.url).output().unwrap();
-        let out = String::from_utf8_lossy(&ran.stdout);
-        assert!(ran.status.success(), "{command}\n{out}{}", String::from_utf8_lossy(&ran.stderr));
+    let binary = env!("CARGO_BIN_EXE_alluvium");
+    for Example { command, output } in examples.iter().filter(|s| !s.command.starts_with("cargo ")) {
+        let local_command = command.replace("target/release/alluvium", binary).replace("http://127.0.0.1:2558", &node.url);
+        let result = Command::new("sh").args(["-c", &local_command]).env("ALLUVIUM_URL", &node.url).output().unwrap();
+        let stdout = String::from_utf8_lossy(&result.stdout);
+        assert!(result.status.success(), "{command}\n{stdout}{}", String::from_utf8_lossy(&result.stderr));
         for line in output {
-            assert!(out.lines().any(|l| l.trim_end() == line), "{command}\nshould print {line:?} and printed\n{out}");
+            assert!(stdout.lines().any(|l| l.trim_end() == line), "{command}\nexpected line {line:?} in output:\n{stdout}");
         }
     }
 }
 
 #[test]
-fn the_demo_answers_three_questions_and_nothing_is_lost() {
-    let out = run(&["demo", "--once"]).done();
-    assert_eq!(out.matches('┌').count(), 3, "{out}");
-    // A terminal of the usual width leaves no column out.
-    assert!(out.lines().filter(|line| line.starts_with('┌')).all(|line| line.chars().count() <= 80), "{out}");
-    assert!(out.lines().last() == Some("lost 0 · invented 0 · altered 0 · doubled 0"), "{out}");
+fn demo_runs_three_queries_and_loses_no_points() {
+    let stdout = run(&["demo", "--once"]).expect_success();
+    assert_eq!(stdout.matches('┌').count(), 3, "{stdout}");
+    // Tables fit an 80-column terminal without dropping columns.
+    assert!(stdout.lines().filter(|line| line.starts_with('┌')).all(|line| line.chars().count() <= 80), "{stdout}");
+    assert!(stdout.lines().last() == Some("lost 0 · invented 0 · altered 0 · doubled 0"), "{stdout}");
 }

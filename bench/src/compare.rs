@@ -1,8 +1,9 @@
-//! Several programs under the same load, in turns of a fraction of a second.
+//! Compares several server binaries under the same load, interleaved in sub-second rounds.
 //!
-//! A shared machine changes its speed by a factor of two from one run to the next, and little from one turn to the next: so the ratio of
-//! neighbouring turns tells a few percent. All servers run at once, and a flush that one has begun goes on in the turn of another: this
-//! compares the way to the answer, not the work behind it.
+//! The speed of a shared machine can vary by a factor of two between runs, but varies little
+//! between consecutive rounds. The ratio of adjacent measurements therefore resolves differences of
+//! a few percent. All servers run at the same time, so a flush started by one continues while
+//! another is measured. The result compares the acknowledgement path, not the background work.
 
 use std::path::{Path, PathBuf};
 
@@ -12,46 +13,47 @@ use serde_json::{Value, json};
 use crate::load::{Bodies, Load};
 use crate::server::Server;
 
-/// Turns of each program, where there are requests enough.
+/// Number of rounds per binary, if there are enough requests.
 const ROUNDS: usize = 60;
 
-/// Sends all `bodies` to each program; ratios are to the first one.
-pub(crate) fn compare(programs: &[PathBuf], bodies: &Bodies, connections: usize, dir: &Path, flags: &[String]) -> Result<Value> {
-    ensure!(bodies.len() > 0, "there is nothing to send: ask for more --rows");
+/// Sends all `bodies` to each binary. Speeds are reported relative to the first one.
+pub(crate) fn compare(binaries: &[PathBuf], bodies: &Bodies, connections: usize, dir: &Path, flags: &[String]) -> Result<Value> {
+    ensure!(bodies.len() > 0, "no requests to send; increase --rows");
     let rounds = (bodies.len() / connections).clamp(1, ROUNDS);
     let requests = bodies.len() / rounds;
-    let mut entrants = Vec::new();
-    for program in programs {
-        let server = Server::start(program, dir, flags)?;
+    let mut candidates = Vec::new();
+    for binary in binaries {
+        let server = Server::start(binary, dir, flags)?;
         Load { connections: 1, bodies: bodies.first(1) }.run(server.address())?;
-        entrants.push(Entrant { cpu_s_before: server.usage()?.cpu_s, server, seconds: Vec::new() });
+        candidates.push(Candidate { cpu_s_before: server.usage()?.cpu_s, server, seconds: Vec::new() });
     }
     for round in 0..rounds {
-        // Nobody is always the first.
-        for turn in (0..programs.len()).map(|turn| (turn + round) % programs.len()) {
-            let entrant = &mut entrants[turn];
-            let load = Load { connections, bodies: bodies.some(round * requests..(round + 1) * requests) }.run(entrant.server.address())?;
-            ensure!(load.failed == 0, "{} did not take {} requests", programs[turn].display(), load.failed);
-            entrant.seconds.push(load.seconds);
+        // Rotate the order so that no binary always runs first.
+        for slot in (0..binaries.len()).map(|slot| (slot + round) % binaries.len()) {
+            let candidate = &mut candidates[slot];
+            let load =
+                Load { connections, bodies: bodies.slice(round * requests..(round + 1) * requests) }.run(candidate.server.address())?;
+            ensure!(load.failed == 0, "{} failed {} requests", binaries[slot].display(), load.failed);
+            candidate.seconds.push(load.seconds);
         }
     }
     let sent = (rounds * requests) as f64;
-    let figures = programs.iter().zip(&entrants).map(|(program, entrant)| {
-        let mut ratios: Vec<f64> = entrants[0].seconds.iter().zip(&entrant.seconds).map(|(first, own)| first / own).collect();
+    let results = binaries.iter().zip(&candidates).map(|(binary, candidate)| {
+        let mut ratios: Vec<f64> = candidates[0].seconds.iter().zip(&candidate.seconds).map(|(first, current)| first / current).collect();
         ratios.sort_by(f64::total_cmp);
         Ok(json!({
-            "program": program,
-            "requests_per_s": (sent / entrant.seconds.iter().sum::<f64>()).round(),
-            "server_cpu_us_per_request": (entrant.server.usage()?.cpu_s - entrant.cpu_s_before) / sent * 1e6,
+            "program": binary,
+            "requests_per_s": (sent / candidate.seconds.iter().sum::<f64>()).round(),
+            "server_cpu_us_per_request": (candidate.server.usage()?.cpu_s - candidate.cpu_s_before) / sent * 1e6,
             "speed_to_first": {"p25": ratios[rounds / 4], "p50": ratios[rounds / 2], "p75": ratios[rounds * 3 / 4]},
         }))
     });
-    figures.collect()
+    results.collect()
 }
 
-struct Entrant {
+struct Candidate {
     server: Server,
     cpu_s_before: f64,
-    /// Of each of its turns.
+    /// Duration of each round.
     seconds: Vec<f64>,
 }

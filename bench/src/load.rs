@@ -1,7 +1,7 @@
-//! The client: bodies made beforehand, written to keep-alive connections with as little work as possible.
+//! Load generator: sends pre-built requests over keep-alive connections with minimal overhead.
 //!
-//! It speaks just enough HTTP/1.1 to send a body and read a 204, so that the machine is left to the server. All
-//! connections of a load share one thread.
+//! It implements just enough HTTP/1.1 to send a body and read a 204, which leaves the CPU to the
+//! server. All connections of a load share one thread.
 
 use std::cell::{Cell, RefCell};
 use std::ops::Range;
@@ -9,11 +9,11 @@ use std::rc::Rc;
 use std::time::Instant;
 
 use anyhow::{Context, Result, bail};
-use simulator::{Fleet, FleetOptions, Latencies};
+use simulator::{Fleet, FleetOptions, LatencyHistogram};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// Requests, ready to be written: head and body in one piece each.
+/// Pre-serialized HTTP requests, each with its headers and body in one contiguous range.
 pub(crate) struct Bodies {
     bytes: Vec<u8>,
     requests: Vec<Range<usize>>,
@@ -22,8 +22,8 @@ pub(crate) struct Bodies {
 }
 
 impl Bodies {
-    /// Plays the fleet to its end.
-    pub(crate) fn make(fleet: FleetOptions, lines_per_request: usize) -> Bodies {
+    /// Generates requests until the simulated fleet is exhausted.
+    pub(crate) fn generate(fleet: FleetOptions, lines_per_request: usize) -> Bodies {
         let mut fleet = Fleet::new(fleet);
         let mut bodies = Bodies { bytes: Vec::new(), requests: Vec::new(), lines: 0, text_bytes: 0 };
         let mut text = Vec::new();
@@ -37,11 +37,11 @@ impl Bodies {
                 return bodies;
             }
             let start = bodies.bytes.len();
-            let head = format!(
+            let headers = format!(
                 "POST /api/v2/write?bucket=bench&precision=ns HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: {}\r\n\r\n",
                 text.len()
             );
-            bodies.bytes.extend_from_slice(head.as_bytes());
+            bodies.bytes.extend_from_slice(headers.as_bytes());
             bodies.bytes.extend_from_slice(&text);
             bodies.requests.push(start..bodies.bytes.len());
             bodies.lines += lines as u64;
@@ -49,14 +49,14 @@ impl Bodies {
         }
     }
 
-    /// The first `n` requests.
-    pub(crate) fn first(&self, n: usize) -> Part<'_> {
-        self.some(0..n.min(self.requests.len()))
+    /// Returns the first `n` requests.
+    pub(crate) fn first(&self, n: usize) -> RequestSlice<'_> {
+        self.slice(0..n.min(self.requests.len()))
     }
 
-    /// The requests with these numbers.
-    pub(crate) fn some(&self, numbers: Range<usize>) -> Part<'_> {
-        Part { bodies: self, requests: &self.requests[numbers] }
+    /// Returns the requests in the given index range.
+    pub(crate) fn slice(&self, range: Range<usize>) -> RequestSlice<'_> {
+        RequestSlice { bodies: self, requests: &self.requests[range] }
     }
 
     pub(crate) fn lines(&self) -> u64 {
@@ -72,110 +72,112 @@ impl Bodies {
     }
 }
 
-/// Some of the requests.
-pub(crate) struct Part<'a> {
+/// A contiguous subset of the requests.
+pub(crate) struct RequestSlice<'a> {
     bodies: &'a Bodies,
     requests: &'a [Range<usize>],
 }
 
-/// Something that can be sent.
+/// A set of requests that a [`Load`] can send.
 pub(crate) trait Requests {
-    fn part(&self) -> Part<'_>;
+    fn as_slice(&self) -> RequestSlice<'_>;
 }
 
 impl Requests for &Bodies {
-    fn part(&self) -> Part<'_> {
+    fn as_slice(&self) -> RequestSlice<'_> {
         self.first(self.requests.len())
     }
 }
 
-impl Requests for Part<'_> {
-    fn part(&self) -> Part<'_> {
-        Part { bodies: self.bodies, requests: self.requests }
+impl Requests for RequestSlice<'_> {
+    fn as_slice(&self) -> RequestSlice<'_> {
+        RequestSlice { bodies: self.bodies, requests: self.requests }
     }
 }
 
-/// Requests over a number of connections, each sending its next when its last was answered.
+/// Closed-loop load: each connection sends its next request once it has received the previous
+/// response.
 pub(crate) struct Load<R> {
     pub(crate) connections: usize,
     pub(crate) bodies: R,
 }
 
-/// What a load measured.
-pub(crate) struct Measured {
+/// Measurements from one run of a [`Load`].
+pub(crate) struct LoadResult {
     pub(crate) seconds: f64,
-    pub(crate) latencies: Latencies,
+    pub(crate) latencies: LatencyHistogram,
     pub(crate) client_cpu_s: f64,
     pub(crate) failed: u64,
 }
 
 impl<R: Requests> Load<R> {
-    pub(crate) fn run(&self, address: &str) -> Result<Measured> {
-        let part = self.bodies.part();
+    pub(crate) fn run(&self, address: &str) -> Result<LoadResult> {
+        let slice = self.bodies.as_slice();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let cpu_before = thread_cpu_s();
         let next = Cell::new(0usize);
         let failed = Cell::new(0u64);
-        let latencies = Rc::new(RefCell::new(Latencies::default()));
+        let latencies = Rc::new(RefCell::new(LatencyHistogram::default()));
         let started = Instant::now();
         runtime.block_on(async {
             let connections = (0..self.connections).map(|_| async {
                 let mut stream = TcpStream::connect(address).await.with_context(|| format!("could not connect to {address}"))?;
                 stream.set_nodelay(true)?;
-                let mut answer = Vec::with_capacity(4096);
+                let mut response = Vec::with_capacity(4096);
                 loop {
-                    let number = next.get();
-                    let Some(request) = part.requests.get(number) else { return anyhow::Ok(()) };
-                    next.set(number + 1);
-                    let asked = Instant::now();
-                    stream.write_all(&part.bodies.bytes[request.clone()]).await?;
-                    if read_answer(&mut stream, &mut answer).await? != 204 {
+                    let index = next.get();
+                    let Some(request) = slice.requests.get(index) else { return anyhow::Ok(()) };
+                    next.set(index + 1);
+                    let sent_at = Instant::now();
+                    stream.write_all(&slice.bodies.bytes[request.clone()]).await?;
+                    if read_response(&mut stream, &mut response).await? != 204 {
                         failed.set(failed.get() + 1);
                     }
-                    latencies.borrow_mut().note(asked.elapsed().as_micros() as u64);
+                    latencies.borrow_mut().record(sent_at.elapsed().as_micros() as u64);
                 }
             });
             futures::future::try_join_all(connections).await
         })?;
         let seconds = started.elapsed().as_secs_f64();
         let latencies = latencies.borrow().clone();
-        Ok(Measured { seconds, latencies, client_cpu_s: thread_cpu_s() - cpu_before, failed: failed.get() })
+        Ok(LoadResult { seconds, latencies, client_cpu_s: thread_cpu_s() - cpu_before, failed: failed.get() })
     }
 }
 
-/// Reads one answer and gives its status.
-async fn read_answer(stream: &mut TcpStream, answer: &mut Vec<u8>) -> Result<u16> {
-    answer.clear();
+/// Reads one response and returns its status code.
+async fn read_response(stream: &mut TcpStream, response: &mut Vec<u8>) -> Result<u16> {
+    response.clear();
     loop {
-        if stream.read_buf(answer).await? == 0 {
+        if stream.read_buf(response).await? == 0 {
             bail!("the server closed the connection");
         }
-        // It has no body (RFC 9110, 15.3.5), and nothing else was asked: its headers need not be read.
-        if answer.starts_with(b"HTTP/1.1 204 ") && answer.ends_with(b"\r\n\r\n") {
+        // A 204 has no body (RFC 9110, 15.3.5) and requests are not pipelined, so the headers need
+        // not be parsed.
+        if response.starts_with(b"HTTP/1.1 204 ") && response.ends_with(b"\r\n\r\n") {
             return Ok(204);
         }
-        let Some(head_end) = answer.windows(4).position(|w| w == b"\r\n\r\n") else { continue };
-        let head = std::str::from_utf8(&answer[..head_end])?;
-        let status: u16 = head.get(9..12).context("a short status line")?.parse()?;
-        let length = head
+        let Some(headers_end) = response.windows(4).position(|w| w == b"\r\n\r\n") else { continue };
+        let headers = std::str::from_utf8(&response[..headers_end])?;
+        let status: u16 = headers.get(9..12).context("truncated status line")?.parse()?;
+        let length = headers
             .lines()
             .filter_map(|l| l.split_once(':'))
             .find(|(name, _)| name.eq_ignore_ascii_case("content-length"))
             .map_or(Ok(0), |(_, value)| value.trim().parse::<usize>())?;
-        let whole = head_end + 4 + length;
-        while answer.len() < whole {
-            if stream.read_buf(answer).await? == 0 {
+        let response_len = headers_end + 4 + length;
+        while response.len() < response_len {
+            if stream.read_buf(response).await? == 0 {
                 bail!("the server closed the connection");
             }
         }
         if status != 204 {
-            eprintln!("{}", String::from_utf8_lossy(&answer[..answer.len().min(600)]));
+            eprintln!("{}", String::from_utf8_lossy(&response[..response.len().min(600)]));
         }
         return Ok(status);
     }
 }
 
-/// CPU time of this thread, from the scheduler's own account.
+/// Returns the CPU time of this thread in seconds, from the scheduler's statistics.
 fn thread_cpu_s() -> f64 {
     let stat = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
     stat.split_whitespace().next().and_then(|ns| ns.parse::<f64>().ok()).unwrap_or(0.0) / 1e9

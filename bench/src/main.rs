@@ -1,9 +1,10 @@
-//! The fleet against a running server: rows/s, bytes/s, the server's CPU seconds per million rows, how long answers took,
-//! bytes per row on disk. Prints JSON.
+//! End-to-end write benchmark. Runs a simulated fleet against a server and prints JSON: rows/s,
+//! bytes/s, server CPU seconds per million rows, acknowledgement latency and bytes per row on disk.
 //!
-//! Lines are made before the clock starts, so the client costs little; it shares the machine with the server all the
-//! same. Every figure stands beside controls of the same run (a plain write and sync of this disk, a server that only reads),
-//! because machines differ and change. Nothing here passes or fails.
+//! Lines are generated before timing starts, so the client is cheap, although it still shares the
+//! machine with the server. Because machines differ and vary over time, each run also measures
+//! baselines: a plain write and sync on the same disk, and a null server that discards requests.
+//! There are no pass/fail thresholds.
 
 mod compare;
 mod disk;
@@ -16,47 +17,48 @@ use std::path::PathBuf;
 use anyhow::{Context, Result};
 use clap::Parser;
 use serde_json::{Value, json};
-use simulator::{FleetOptions, KindName};
+use simulator::{DeviceKind, FleetOptions};
 
 use crate::load::{Bodies, Load};
-use crate::only_reads::OnlyReads;
+use crate::only_reads::NullServer;
 use crate::server::Server;
 
-/// Drives a server with lines made beforehand and prints figures as JSON.
+/// Benchmarks a server with pre-generated line protocol and prints the results as JSON.
 #[derive(Parser)]
 #[command(after_help = "Examples:
-  bench --case bulk                          10 million rows, 5,000 lines a request, 2 connections
-  bench --case one --rows 500000             one line a request, 64 connections
+  bench --case bulk                          10 million rows, 5,000 lines per request, 2 connections
+  bench --case one --rows 500000             one line per request, 64 connections
   bench --case all --server target/release/alluvium
-  bench --case ten --against /tmp/before     how much faster it is than another program")]
+  bench --case ten --against /tmp/before     compare speed with another binary")]
 struct Arguments {
-    /// bulk, one, ten, hundred, or all
+    /// Workload to run: bulk, one, ten, hundred or all
     #[arg(long, default_value = "all")]
     case: String,
-    /// Rows of the bulk case; the others take less
+    /// Number of rows in the bulk case; the other cases use fewer
     #[arg(long, default_value_t = 10_000_000)]
     rows: u64,
-    /// Devices of the fleet
+    /// Number of simulated devices
     #[arg(long, default_value_t = 10_000)]
     devices: u32,
-    /// The alluvium program; by default the one beside this program
+    /// Path of the alluvium binary; defaults to the one next to this binary
     #[arg(long)]
     server: Option<PathBuf>,
-    /// Other alluvium programs: all take the load in short turns, and their speeds are told as ratios to the first of these
+    /// Other alluvium binaries to compare with; all run the load in short interleaved rounds, and
+    /// speeds are reported relative to the first of these
     #[arg(long, value_name = "PROGRAM")]
     against: Vec<PathBuf>,
-    /// Where data directories are made; by default the system's folder for temporary files
+    /// Parent of the data directories; defaults to the system's temporary directory
     #[arg(long)]
     dir: Option<PathBuf>,
-    /// More flags for `alluvium serve`, for example --serve-flag=--shards=1
+    /// Additional flags for `alluvium serve`, for example --serve-flag=--shards=1
     #[arg(long)]
     serve_flag: Vec<String>,
 }
 
-/// Requests sent to a server that only reads them.
-const CONTROL_REQUESTS: usize = 200_000;
+/// Number of requests sent to the null server.
+const BASELINE_REQUESTS: usize = 200_000;
 
-/// One way of writing.
+/// A write workload.
 struct Case {
     name: &'static str,
     connections: usize,
@@ -75,13 +77,13 @@ fn main() -> Result<()> {
     .into_iter()
     .filter(|c| arguments.case == "all" || arguments.case == c.name)
     .collect();
-    anyhow::ensure!(!cases.is_empty(), "no case is called '{}': use bulk, one, ten, hundred or all", arguments.case);
+    anyhow::ensure!(!cases.is_empty(), "unknown case '{}': use bulk, one, ten, hundred or all", arguments.case);
     let dir = arguments.dir.clone().unwrap_or_else(std::env::temp_dir);
     let mut results = serde_json::Map::new();
-    results.insert("machine".into(), disk::machine());
-    results.insert("control_sync_4k".into(), disk::sync_control(&dir)?);
+    results.insert("machine".into(), disk::machine_info());
+    results.insert("control_sync_4k".into(), disk::measure_sync_baseline(&dir)?);
     for case in cases {
-        eprintln!("{}: {} rows, {} lines a request, {} connections", case.name, case.rows, case.lines, case.connections);
+        eprintln!("{}: {} rows, {} lines per request, {} connections", case.name, case.rows, case.lines, case.connections);
         results.insert(case.name.into(), run(&case, &arguments, &dir).with_context(|| format!("case {}", case.name))?);
     }
     println!("{}", serde_json::to_string_pretty(&Value::Object(results))?);
@@ -89,10 +91,10 @@ fn main() -> Result<()> {
 }
 
 fn run(case: &Case, arguments: &Arguments, dir: &std::path::Path) -> Result<Value> {
-    let bodies = Bodies::make(
+    let bodies = Bodies::generate(
         FleetOptions {
             devices: arguments.devices,
-            kinds: vec![KindName::Phone, KindName::Watch],
+            kinds: vec![DeviceKind::Phone, DeviceKind::Watch],
             points: Some(case.rows),
             interval_ns: 10_000_000_000,
             start_ns: simulator::DEFAULT_START_NS,
@@ -103,58 +105,58 @@ fn run(case: &Case, arguments: &Arguments, dir: &std::path::Path) -> Result<Valu
         },
         case.lines,
     );
-    let program = match &arguments.server {
-        Some(program) => program.clone(),
+    let binary = match &arguments.server {
+        Some(binary) => binary.clone(),
         None => std::env::current_exe()?.with_file_name("alluvium"),
     };
     if !arguments.against.is_empty() {
-        let programs = [&arguments.against[..], &[program]].concat();
-        return compare::compare(&programs, &bodies, case.connections, dir, &arguments.serve_flag);
+        let binaries = [&arguments.against[..], &[binary]].concat();
+        return compare::compare(&binaries, &bodies, case.connections, dir, &arguments.serve_flag);
     }
-    let control = {
-        let server = OnlyReads::start()?;
-        Load { connections: case.connections, bodies: bodies.first(CONTROL_REQUESTS) }.run(&server.address())?
+    let baseline = {
+        let server = NullServer::start()?;
+        Load { connections: case.connections, bodies: bodies.first(BASELINE_REQUESTS) }.run(&server.address())?
     };
-    let server = Server::start(&program, dir, &arguments.serve_flag)?;
-    // The tables and their columns exist before the clock starts, as they do on every day but the first.
+    let server = Server::start(&binary, dir, &arguments.serve_flag)?;
+    // Create the tables and columns before timing starts, to measure the steady state.
     Load { connections: 1, bodies: bodies.first(1) }.run(server.address())?;
     let before = server.usage()?;
-    let watch = server.watch();
+    let memory_sampler = server.sample_memory();
     let load = Load { connections: case.connections, bodies: &bodies }.run(server.address())?;
-    let loaded = server.usage()?;
+    let after_load = server.usage()?;
     server.wait_until_idle()?;
     let idle = server.usage()?;
-    let memory = watch.stop();
+    let memory = memory_sampler.stop();
     let rows = bodies.lines() as f64;
     let requests_per_s = bodies.len() as f64 / load.seconds;
-    let control_requests_per_s = bodies.len().min(CONTROL_REQUESTS) as f64 / control.seconds;
+    let baseline_requests_per_s = bodies.len().min(BASELINE_REQUESTS) as f64 / baseline.seconds;
     server.sql("COMPACT")?;
     let compacted = server.usage()?;
-    let found: u64 = ["phone", "watch"].iter().map(|t| server.count(t)).sum::<Result<u64>>()?;
+    let stored_rows: u64 = ["phone", "watch"].iter().map(|t| server.count(t)).sum::<Result<u64>>()?;
     let disk_bytes = server.parquet_bytes()?;
     let result = json!({
         "rows": bodies.lines(),
-        "rows_found": found,
+        "rows_found": stored_rows,
         "lines_per_request": case.lines,
         "connections": case.connections,
         "seconds": load.seconds,
         "rows_per_s": (rows / load.seconds).round(),
         "requests_per_s": requests_per_s.round(),
-        "requests_per_s_of_a_server_that_only_reads": control_requests_per_s.round(),
-        "share_of_a_server_that_only_reads": requests_per_s / control_requests_per_s,
+        "requests_per_s_of_a_server_that_only_reads": baseline_requests_per_s.round(),
+        "share_of_a_server_that_only_reads": requests_per_s / baseline_requests_per_s,
         "text_bytes_per_s": (bodies.bytes() as f64 / load.seconds).round(),
         "text_bytes_per_row": bodies.bytes() as f64 / rows,
         "ack_p50_ms": load.latencies.quantile_us(0.5) as f64 / 1e3,
         "ack_p99_ms": load.latencies.quantile_us(0.99) as f64 / 1e3,
         "ack_max_ms": load.latencies.max_us() as f64 / 1e3,
-        "server_cpu_s_per_million_rows": (loaded.cpu_s - before.cpu_s) / rows * 1e6,
+        "server_cpu_s_per_million_rows": (after_load.cpu_s - before.cpu_s) / rows * 1e6,
         "server_cpu_s_per_million_rows_until_idle": (idle.cpu_s - before.cpu_s) / rows * 1e6,
         "server_cpu_s_per_million_rows_with_full_compaction": (compacted.cpu_s - before.cpu_s) / rows * 1e6,
         "client_cpu_s_per_million_rows": load.client_cpu_s / rows * 1e6,
         "server_rss_peak_mb": memory.peak_mb,
         "server_rss_first_half_mb": memory.first_half_mb,
         "server_rss_second_half_mb": memory.second_half_mb,
-        "parquet_bytes_per_row": disk_bytes as f64 / found.max(1) as f64,
+        "parquet_bytes_per_row": disk_bytes as f64 / stored_rows.max(1) as f64,
         "refused_or_failed_requests": load.failed,
     });
     server.stop()?;

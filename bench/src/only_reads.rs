@@ -1,5 +1,6 @@
-//! The control of small requests: a server that reads them and answers, and keeps nothing. What it reaches on a machine is
-//! what sockets and its scheduler leave; the distance to it is what storing costs.
+//! Baseline for small requests: a server that reads each request, responds and stores nothing. Its
+//! throughput is the limit set by the machine's sockets and scheduler; the gap to it is the cost of
+//! storage.
 
 use std::net::SocketAddr;
 
@@ -8,23 +9,23 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;
 
-/// Answers any request with 204, on a thread per core, until it is dropped.
-pub(crate) struct OnlyReads {
+/// A server that responds to every request with 204 until it is dropped. Uses one thread per core.
+pub(crate) struct NullServer {
     address: SocketAddr,
-    _threads: Runtime,
+    _runtime: Runtime,
 }
 
-impl OnlyReads {
-    pub(crate) fn start() -> Result<OnlyReads> {
-        let threads = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-        let listener = threads.block_on(TcpListener::bind("127.0.0.1:0"))?;
+impl NullServer {
+    pub(crate) fn start() -> Result<NullServer> {
+        let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
+        let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0"))?;
         let address = listener.local_addr()?;
-        threads.spawn(async move {
+        runtime.spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                tokio::spawn(answer(stream));
+                tokio::spawn(serve_connection(stream));
             }
         });
-        Ok(OnlyReads { address, _threads: threads })
+        Ok(NullServer { address, _runtime: runtime })
     }
 
     pub(crate) fn address(&self) -> String {
@@ -32,7 +33,7 @@ impl OnlyReads {
     }
 }
 
-async fn answer(mut stream: TcpStream) -> Result<()> {
+async fn serve_connection(mut stream: TcpStream) -> Result<()> {
     stream.set_nodelay(true)?;
     let mut received = Vec::with_capacity(8 << 10);
     while stream.read_buf(&mut received).await? > 0 {
@@ -44,11 +45,11 @@ async fn answer(mut stream: TcpStream) -> Result<()> {
     Ok(())
 }
 
-/// Where the first request ends, if all of it is there.
+/// Returns the end offset of the first request, or `None` if it is incomplete.
 fn end_of_request(received: &[u8]) -> Result<Option<usize>> {
-    let Some(head_end) = received.windows(4).position(|w| w == b"\r\n\r\n") else { return Ok(None) };
-    let head = std::str::from_utf8(&received[..head_end])?;
-    let (_, length) = head.rsplit_once("Content-Length: ").context("the client says how long its bodies are")?;
-    let end = head_end + 4 + length.parse::<usize>()?;
+    let Some(headers_end) = received.windows(4).position(|w| w == b"\r\n\r\n") else { return Ok(None) };
+    let headers = std::str::from_utf8(&received[..headers_end])?;
+    let (_, length) = headers.rsplit_once("Content-Length: ").context("missing Content-Length header")?;
+    let end = headers_end + 4 + length.parse::<usize>()?;
     Ok((received.len() >= end).then_some(end))
 }

@@ -1,4 +1,5 @@
-//! A server of our own for one case: started, measured from outside by `/proc`, asked over HTTP, stopped.
+//! The server process under test for one case: started, measured through `/proc`, queried over HTTP
+//! and stopped.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -14,38 +15,39 @@ use anyhow::{Context, Result, bail};
 /// Ticks per second in `/proc/PID/stat` (USER_HZ, fixed at 100 for user space on Linux).
 const USER_HZ: f64 = 100.0;
 
-/// A running server and its data directory; both go when it is dropped.
+/// A running server and its data directory. Dropping it kills the process and removes the
+/// directory.
 pub(crate) struct Server {
     child: Child,
     address: String,
     dir: PathBuf,
 }
 
-/// What the server's process has used so far.
-pub(crate) struct Usage {
+/// Cumulative resource usage of the server process.
+pub(crate) struct ResourceUsage {
     pub(crate) cpu_s: f64,
 }
 
 impl Server {
-    pub(crate) fn start(program: &Path, dir: &Path, flags: &[String]) -> Result<Server> {
-        static STARTED: AtomicUsize = AtomicUsize::new(0);
-        let dir = dir.join(format!("alluvium-bench-{}-{}", std::process::id(), STARTED.fetch_add(1, Relaxed)));
+    pub(crate) fn start(binary: &Path, dir: &Path, flags: &[String]) -> Result<Server> {
+        static NEXT_ID: AtomicUsize = AtomicUsize::new(0);
+        let dir = dir.join(format!("alluvium-bench-{}-{}", std::process::id(), NEXT_ID.fetch_add(1, Relaxed)));
         if dir.exists() {
             std::fs::remove_dir_all(&dir)?;
         }
-        let child = Command::new(program)
+        let child = Command::new(binary)
             .args(["serve", "--listen", "127.0.0.1:0", "--log", "warn", "--data-dir"])
             .arg(&dir)
             .args(flags)
             .stdin(Stdio::null())
             .stderr(Stdio::inherit())
             .spawn()
-            .with_context(|| format!("could not start {}: build it with `cargo build --release`", program.display()))?;
+            .with_context(|| format!("could not start {}: build it with `cargo build --release`", binary.display()))?;
         let mut server = Server { child, address: String::new(), dir };
         let started = Instant::now();
         while server.address.is_empty() {
             if let Some(status) = server.child.try_wait()? {
-                bail!("the server ended at once: {status}");
+                bail!("the server exited during startup: {status}");
             }
             if started.elapsed() > Duration::from_secs(30) {
                 bail!("the server was not ready within 30 s");
@@ -66,14 +68,15 @@ impl Server {
         &self.address
     }
 
-    pub(crate) fn usage(&self) -> Result<Usage> {
+    pub(crate) fn usage(&self) -> Result<ResourceUsage> {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.child.id()))?;
         let fields: Vec<&str> = stat.rsplit_once(')').context("/proc/PID/stat")?.1.split_whitespace().collect();
         let ticks: f64 = fields[11].parse::<f64>()? + fields[12].parse::<f64>()?;
-        Ok(Usage { cpu_s: ticks / USER_HZ })
+        Ok(ResourceUsage { cpu_s: ticks / USER_HZ })
     }
 
-    /// Waits until the process has used less than 5 % of one core for a second; at most two minutes.
+    /// Waits, for at most two minutes, until the process uses less than 5% of one core over one
+    /// second.
     pub(crate) fn wait_until_idle(&self) -> Result<()> {
         let started = Instant::now();
         while started.elapsed() < Duration::from_secs(120) {
@@ -87,8 +90,8 @@ impl Server {
         Ok(())
     }
 
-    /// Samples the process's memory until stopped.
-    pub(crate) fn watch(&self) -> MemoryWatch {
+    /// Samples the RSS of the process until the sampler is stopped.
+    pub(crate) fn sample_memory(&self) -> MemorySampler {
         let pid = self.child.id();
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = stop.clone();
@@ -100,10 +103,10 @@ impl Server {
             }
             samples
         });
-        MemoryWatch { stop, thread }
+        MemorySampler { stop, thread }
     }
 
-    /// Runs a statement and gives the answer's text.
+    /// Executes a SQL statement and returns the raw HTTP response.
     pub(crate) fn sql(&self, statement: &str) -> Result<String> {
         let mut stream = TcpStream::connect(&self.address)?;
         write!(
@@ -111,21 +114,21 @@ impl Server {
             "POST /sql?db=bench&format=csv&timeout=600s HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{statement}",
             statement.len()
         )?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer)?;
-        if !answer.starts_with("HTTP/1.1 20") {
-            bail!("{statement}: {answer}");
+        let mut response = String::new();
+        stream.read_to_string(&mut response)?;
+        if !response.starts_with("HTTP/1.1 20") {
+            bail!("{statement}: {response}");
         }
-        Ok(answer)
+        Ok(response)
     }
 
     pub(crate) fn count(&self, table: &str) -> Result<u64> {
-        let answer = self.sql(&format!("SELECT count(*) AS n FROM {table}"))?;
-        let digits = answer.lines().rev().find_map(|l| l.trim().parse().ok());
-        digits.with_context(|| format!("no count in {answer}"))
+        let response = self.sql(&format!("SELECT count(*) AS n FROM {table}"))?;
+        let digits = response.lines().rev().find_map(|l| l.trim().parse().ok());
+        digits.with_context(|| format!("no count in {response}"))
     }
 
-    /// Bytes of all Parquet files of the data directory.
+    /// Returns the total size in bytes of the Parquet files in the data directory.
     pub(crate) fn parquet_bytes(&self) -> Result<u64> {
         fn walk(dir: &Path, sum: &mut u64) -> Result<()> {
             for entry in std::fs::read_dir(dir)? {
@@ -148,40 +151,41 @@ impl Server {
         let pid = rustix::process::Pid::from_child(&self.child);
         rustix::process::kill_process(pid, rustix::process::Signal::TERM)?;
         let status = self.child.wait()?;
-        anyhow::ensure!(status.success(), "the server ended with {status}");
+        anyhow::ensure!(status.success(), "the server exited with {status}");
         Ok(())
     }
 }
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // After an error the child may still run; after `stop` it is gone and both calls fail harmlessly.
+        // After an error the child may still be running. After `stop` it has exited, and both calls
+        // fail harmlessly.
         let _ = self.child.kill();
         let _ = self.child.wait();
         let _ = std::fs::remove_dir_all(&self.dir);
     }
 }
 
-/// Memory over a load.
-pub(crate) struct MemoryWatch {
+/// Background sampler of the server's RSS during a load.
+pub(crate) struct MemorySampler {
     stop: Arc<AtomicBool>,
     thread: JoinHandle<Vec<f64>>,
 }
 
-/// Largest resident megabytes: of all, of the first and of the second half of the load.
-pub(crate) struct Memory {
+/// Peak RSS in megabytes: overall, and in each half of the load.
+pub(crate) struct MemoryStats {
     pub(crate) peak_mb: f64,
     pub(crate) first_half_mb: f64,
     pub(crate) second_half_mb: f64,
 }
 
-impl MemoryWatch {
-    pub(crate) fn stop(self) -> Memory {
+impl MemorySampler {
+    pub(crate) fn stop(self) -> MemoryStats {
         self.stop.store(true, Relaxed);
         let samples = self.thread.join().unwrap_or_default();
         let (first, second) = samples.split_at(samples.len() / 2);
         let max = |samples: &[f64]| samples.iter().copied().fold(0.0, f64::max);
-        Memory { peak_mb: max(&samples), first_half_mb: max(first), second_half_mb: max(second) }
+        MemoryStats { peak_mb: max(&samples), first_half_mb: max(first), second_half_mb: max(second) }
     }
 }
 

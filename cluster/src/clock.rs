@@ -1,13 +1,16 @@
-//! The time of day, held to the pace of a clock that only ticks.
+//! A wall clock whose forward progress is limited by the monotonic clock.
 //!
-//! Retention drops rows by the time of day. A time of day that jumps ahead, by a mistake far away, must not drop what
-//! is young: from the start of the node on, time here never runs faster than the machine's monotonic clock (docs/rules.md#12).
+//! Retention drops rows by wall-clock time, so a clock that mistakenly jumps ahead must not expire
+//! recent data. After node startup, this clock never advances faster than the machine's monotonic
+//! clock (docs/rules.md#12).
 //!
-//! No clock tells how long the node was off. So the metadata group notes the time every few minutes. Where a node starts more
-//! than an hour later, time here goes on from what was noted: towards the time of day, but by no more than a day an hour.
+//! The monotonic clock cannot measure downtime, so the metadata group persists the time every few
+//! minutes. If a node starts more than an hour after the persisted time, this clock resumes from
+//! that time and catches up with the wall clock by at most one day per hour.
 //!
-//! A machine without a battery starts in 1970 and is told the time later. Until then time here goes on from what was noted, and the time of
-//! day that it is told counts like that of a start.
+//! A machine without a battery-backed clock boots in 1970 and is synchronized later. Until then,
+//! this clock continues from the persisted time. The first synchronized reading is treated like the
+//! reading at startup.
 
 use std::time::Instant;
 
@@ -16,74 +19,80 @@ use parking_lot::Mutex;
 
 use crate::node::Clock;
 
-/// How much faster than time a node that was off catches up: a day in an hour. An hour with a clock far ahead costs a day.
-const CATCH_UP: i64 = 24;
-/// No clock that is right shows an earlier time (2020): one that does is set later, and what was noted by it tells nothing.
-const EARLIEST: Timestamp = Timestamp(1_577_836_800_000_000_000);
+/// Catch-up rate after downtime: one day per hour. Running for an hour with a clock that is far
+/// ahead expires one day of data.
+const CATCH_UP_RATE: i64 = 24;
+/// Earliest plausible time (2020). A clock that reads earlier is not synchronized yet, and times
+/// persisted from it are ignored.
+const MIN_VALID_TIME: Timestamp = Timestamp(1_577_836_800_000_000_000);
 const HOUR: i64 = Timestamp::DAY / 24;
-/// A clock that has moved on by more than this since the time was noted may be wrong; by less, it costs no more than that.
-const LONG_AGO: i64 = HOUR;
+/// Maximum gap since the persisted time that is trusted at once. An error within it expires at most
+/// that much data.
+const MAX_TRUSTED_GAP: i64 = HOUR;
 
-/// The clock that cutoffs are taken from.
+/// The clock from which retention cutoffs are computed.
 pub(crate) struct SteadyClock {
     clock: Clock,
     start: Instant,
     anchor: Mutex<Anchor>,
 }
 
-/// What time is counted from: the start, or the first look at a clock that was set since.
+/// The reference point for elapsed time: startup, or the first reading after the wall clock was
+/// synchronized.
 struct Anchor {
-    /// Nanoseconds between the start and then.
-    at: i64,
-    /// The time of day then.
+    /// Nanoseconds from startup to the anchor.
+    offset_ns: i64,
+    /// Wall-clock time at the anchor.
     time: Timestamp,
-    /// The time that was noted last before the start, and what had passed since then; `None`: that is not long ago by the time of day.
-    noted: Option<Timestamp>,
+    /// The last time persisted before startup, plus the time elapsed since startup. `None` if it is
+    /// close enough to the wall clock that no catch-up is needed.
+    persisted: Option<Timestamp>,
 }
 
 impl Anchor {
-    fn new(at: i64, time: Timestamp, noted: Option<Timestamp>) -> Anchor {
-        let noted = noted.filter(|noted| *noted >= EARLIEST);
-        if time < EARLIEST {
-            return Anchor { at, time, noted };
+    fn new(offset_ns: i64, time: Timestamp, persisted: Option<Timestamp>) -> Anchor {
+        let persisted = persisted.filter(|persisted| *persisted >= MIN_VALID_TIME);
+        if time < MIN_VALID_TIME {
+            return Anchor { offset_ns, time, persisted };
         }
-        let noted = noted.filter(|noted| time.0.saturating_sub(noted.0) > LONG_AGO);
-        if let Some(noted) = noted {
+        let persisted = persisted.filter(|persisted| time.0.saturating_sub(persisted.0) > MAX_TRUSTED_GAP);
+        if let Some(persisted) = persisted {
             tracing::warn!(
-                hours = time.0.saturating_sub(noted.0) / HOUR,
-                "by the clock the node was off for hours: if it was not, set the clock right and start again. Until it has caught \
-                 up, retention moves on by a day each hour"
+                hours = time.0.saturating_sub(persisted.0) / HOUR,
+                "wall clock indicates hours of downtime; retention advances by one day per hour until it has caught up. If the clock is wrong, correct it and restart the node"
             );
         }
-        Anchor { at, time, noted }
+        Anchor { offset_ns, time, persisted }
     }
 }
 
 impl SteadyClock {
-    pub(crate) fn new(clock: Clock, noted: Option<Timestamp>) -> SteadyClock {
-        let anchor = Mutex::new(Anchor::new(0, clock(), noted));
+    pub(crate) fn new(clock: Clock, persisted: Option<Timestamp>) -> SteadyClock {
+        let anchor = Mutex::new(Anchor::new(0, clock(), persisted));
         SteadyClock { clock, start: Instant::now(), anchor }
     }
 
-    /// Now, or earlier where the time of day has jumped ahead since the start, or since the time was noted before it.
+    /// Returns the current time, or an earlier one if the wall clock has jumped ahead since startup
+    /// or since the persisted time.
     pub(crate) fn now(&self) -> Timestamp {
-        self.after(i64::try_from(self.start.elapsed().as_nanos()).unwrap_or(i64::MAX))
+        self.time_after(i64::try_from(self.start.elapsed().as_nanos()).unwrap_or(i64::MAX))
     }
 
-    /// The same so many nanoseconds after the start.
-    fn after(&self, elapsed_ns: i64) -> Timestamp {
+    /// Returns the value of `now` at `elapsed_ns` nanoseconds after startup.
+    fn time_after(&self, elapsed_ns: i64) -> Timestamp {
         let (time, mut anchor) = ((self.clock)(), self.anchor.lock());
-        if anchor.time < EARLIEST {
-            let noted = anchor.noted.map(|noted| Timestamp(noted.0.saturating_add(elapsed_ns)));
-            if time < EARLIEST {
-                return noted.unwrap_or(time);
+        if anchor.time < MIN_VALID_TIME {
+            let persisted = anchor.persisted.map(|persisted| Timestamp(persisted.0.saturating_add(elapsed_ns)));
+            if time < MIN_VALID_TIME {
+                return persisted.unwrap_or(time);
             }
-            *anchor = Anchor::new(elapsed_ns, time, noted);
+            *anchor = Anchor::new(elapsed_ns, time, persisted);
         }
-        let passed = elapsed_ns.saturating_sub(anchor.at);
-        let steady = anchor.time.0.saturating_add(passed);
-        let caught_up = anchor.noted.map_or(i64::MAX, |noted| noted.0.saturating_add(passed.saturating_mul(CATCH_UP)));
-        time.min(Timestamp(steady.min(caught_up)))
+        let since_anchor_ns = elapsed_ns.saturating_sub(anchor.offset_ns);
+        let steady = anchor.time.0.saturating_add(since_anchor_ns);
+        let catch_up_limit =
+            anchor.persisted.map_or(i64::MAX, |persisted| persisted.0.saturating_add(since_anchor_ns.saturating_mul(CATCH_UP_RATE)));
+        time.min(Timestamp(steady.min(catch_up_limit)))
     }
 }
 
@@ -95,8 +104,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_jump_ahead_is_not_believed_and_a_jump_back_is() {
-        let start = EARLIEST.0 + 1_000;
+    fn forward_jump_is_ignored_and_backward_jump_is_followed() {
+        let start = MIN_VALID_TIME.0 + 1_000;
         let time = Arc::new(AtomicI64::new(start));
         let clock = time.clone();
         let steady = SteadyClock::new(Arc::new(move || Timestamp(clock.load(Ordering::Relaxed))), None);
@@ -107,41 +116,43 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_began_at_1970_holds_up_nothing_after_it_was_set_right() {
-        let now = Timestamp(EARLIEST.0 + 2_000 * Timestamp::DAY);
+    fn clock_that_boots_in_1970_does_not_delay_retention_once_synced() {
+        let now = Timestamp(MIN_VALID_TIME.0 + 2_000 * Timestamp::DAY);
         let time = Arc::new(AtomicI64::new(1_000));
         let clock = time.clone();
         let first = SteadyClock::new(Arc::new(move || Timestamp(clock.load(Ordering::Relaxed))), None);
-        let noted = first.now();
+        let persisted = first.now();
         time.store(now.0, Ordering::Relaxed);
-        assert_eq!(first.now(), now, "it stands still until the next start");
-        let steady = SteadyClock::new(Arc::new(move || now), Some(noted));
-        assert_eq!(steady.after(0), now);
+        assert_eq!(first.now(), now, "the clock must not stall until the next restart");
+        let steady = SteadyClock::new(Arc::new(move || now), Some(persisted));
+        assert_eq!(steady.time_after(0), now);
     }
 
     #[test]
-    fn a_clock_that_is_set_after_the_start_is_believed_as_little_as_one_that_was_set_before() {
-        let (noted, hour) = (EARLIEST.0, Timestamp::DAY / 24);
-        for (is_set_to, then) in [(noted + 2 * hour, noted + 3 * hour), (noted + 400 * Timestamp::DAY, noted + 2 * hour + Timestamp::DAY)] {
+    fn clock_synced_after_startup_is_rate_limited_too() {
+        let (persisted, hour) = (MIN_VALID_TIME.0, Timestamp::DAY / 24);
+        for (synced_to, expected) in
+            [(persisted + 2 * hour, persisted + 3 * hour), (persisted + 400 * Timestamp::DAY, persisted + 2 * hour + Timestamp::DAY)]
+        {
             let time = Arc::new(AtomicI64::new(1_000));
             let clock = time.clone();
-            let steady = SteadyClock::new(Arc::new(move || Timestamp(clock.load(Ordering::Relaxed))), Some(Timestamp(noted)));
-            assert_eq!(steady.after(2 * hour), Timestamp(noted + 2 * hour), "retention goes on meanwhile");
-            time.store(is_set_to, Ordering::Relaxed);
-            assert_eq!(steady.after(2 * hour), Timestamp(noted + 2 * hour));
+            let steady = SteadyClock::new(Arc::new(move || Timestamp(clock.load(Ordering::Relaxed))), Some(Timestamp(persisted)));
+            assert_eq!(steady.time_after(2 * hour), Timestamp(persisted + 2 * hour), "retention must advance before the clock is synced");
+            time.store(synced_to, Ordering::Relaxed);
+            assert_eq!(steady.time_after(2 * hour), Timestamp(persisted + 2 * hour));
             time.fetch_add(900 * Timestamp::DAY, Ordering::Relaxed);
-            assert_eq!(steady.after(3 * hour), Timestamp(then));
+            assert_eq!(steady.time_after(3 * hour), Timestamp(expected));
         }
     }
 
     #[test]
-    fn what_has_passed_while_the_node_was_off_is_caught_up_with_by_a_day_an_hour() {
-        let (noted, off, hour) = (EARLIEST, 48 * Timestamp::DAY, Timestamp::DAY / 24);
-        let steady = SteadyClock::new(Arc::new(move || Timestamp(noted.0 + off)), Some(noted));
+    fn downtime_is_caught_up_at_one_day_per_hour() {
+        let (persisted, downtime, hour) = (MIN_VALID_TIME, 48 * Timestamp::DAY, Timestamp::DAY / 24);
+        let steady = SteadyClock::new(Arc::new(move || Timestamp(persisted.0 + downtime)), Some(persisted));
         for (hours, days) in [(0, 0), (1, 1), (47, 47), (48, 48), (1_000, 48)] {
-            assert_eq!(steady.after(hours * hour), Timestamp(noted.0 + days * Timestamp::DAY), "after {hours} hours");
+            assert_eq!(steady.time_after(hours * hour), Timestamp(persisted.0 + days * Timestamp::DAY), "after {hours} hours");
         }
-        let restarted = SteadyClock::new(Arc::new(move || Timestamp(noted.0 + hour)), Some(noted));
-        assert_eq!(restarted.after(0), Timestamp(noted.0 + hour), "nothing waits for a short pause");
+        let restarted = SteadyClock::new(Arc::new(move || Timestamp(persisted.0 + hour)), Some(persisted));
+        assert_eq!(restarted.time_after(0), Timestamp(persisted.0 + hour), "short downtime needs no catch-up");
     }
 }

@@ -1,127 +1,143 @@
-//! Databases and tables as other crates ask for them: made, changed and dropped.
+//! Catalog operations for other crates: creating, altering and dropping databases and tables.
 //!
-//! The metadata group decides; the rows of what it has forgotten go with an entry in every shard's log.
+//! The metadata group commits each change. The rows of a dropped table are removed by an entry in
+//! every shard's log.
 
 use std::sync::Arc;
 
 use futures::future::join_all;
 use model::schema::{NewColumn, SchemaError};
 use model::{Catalog, DatabaseSchema, TableId, Timestamp};
-use storage::entry::{Entry, WritePart};
+use storage::entry::{Entry, ShardWrite};
 
-use crate::metadata::command::{Command, Decided};
-use crate::metadata::missing;
+use crate::metadata::command::{Command, CommandResult};
+use crate::metadata::missing_columns;
 use crate::node::Cluster;
 use crate::replica::Replica;
 use crate::{Error, Result};
 
-/// What became of a request for columns.
+/// The result of a request to add columns.
 #[derive(Clone, Debug)]
-pub struct Agreed {
-    /// The catalog that has every column that could be added.
+pub struct AddColumnsResult {
+    /// The catalog, including every column that could be added.
     pub catalog: Arc<Catalog>,
-    /// Why the others could not, one each; empty where all are there.
-    pub refused: Vec<SchemaError>,
+    /// One error for each rejected table or column; empty if all were added.
+    pub rejected: Vec<SchemaError>,
 }
 
 impl Cluster {
-    /// Creates a database. One that exists alike is fine.
+    /// Creates a database. Succeeds if one with the same name and settings already exists.
+    ///
+    /// `retention_ns` is in nanoseconds; `None` retains rows forever.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::DatabaseExists`] if the database exists with different settings, and
+    /// [`Error::Schema`] if a name is invalid or there are too many databases.
     pub async fn create_database(&self, name: &str, routing_tag: Option<&str>, retention_ns: Option<i64>) -> Result<Arc<DatabaseSchema>> {
         let command = Command::CreateDatabase { name: name.into(), routing_tag: routing_tag.map(Into::into), retention_ns };
-        self.metadata.decide(command).await?.expect_done(name, None)?;
+        self.metadata.propose(command).await?.into_result(name, None)?;
         if retention_ns.is_some() {
-            self.cutoffs.advance(Some(name)).await?;
+            self.retention.advance(Some(name)).await?;
         }
-        self.catalog().database(name).cloned().ok_or_else(|| Error::NoDatabase { name: name.to_owned() })
+        self.catalog().database(name).cloned().ok_or_else(|| Error::DatabaseNotFound { name: name.to_owned() })
     }
 
-    /// Agrees on new tables and columns; those that are there already alike are fine. What cannot be added is told for each. Beside a
-    /// conflict nothing else is added to its table, because the lines that bring it are refused with all that they have; of a list so long
-    /// that it takes several decisions (`metadata/command.rs`), that holds for each.
-    pub async fn add_columns(&self, database: &str, tables: Vec<(Arc<str>, Vec<NewColumn>)>) -> Result<Agreed> {
+    /// Commits new tables and columns. Identical existing definitions are accepted, and each
+    /// rejected one is reported in the result.
+    ///
+    /// If a column has a type conflict, no other column is added to its table, because the lines
+    /// that contain the conflict are rejected entirely. A long list is split into several commands
+    /// (`state::command`), and this rule applies to each command separately.
+    pub async fn add_columns(&self, database: &str, tables: Vec<(Arc<str>, Vec<NewColumn>)>) -> Result<AddColumnsResult> {
         let catalog = self.catalog();
-        let Some(schema) = catalog.database(database) else { return Err(Error::NoDatabase { name: database.to_owned() }) };
-        let missing = missing(schema, &tables);
+        let Some(schema) = catalog.database(database) else { return Err(Error::DatabaseNotFound { name: database.to_owned() }) };
+        let missing = missing_columns(schema, &tables);
         if missing.is_empty() {
-            return Ok(Agreed { catalog, refused: Vec::new() });
+            return Ok(AddColumnsResult { catalog, rejected: Vec::new() });
         }
-        let mut refused = Vec::new();
-        for decided in self.metadata.add_columns(&schema.name, missing).await? {
-            match decided {
-                Decided::Added { refused: more } => refused.extend(more),
-                other => other.expect_done(database, None)?,
+        let mut rejected = Vec::new();
+        for result in self.metadata.add_columns(&schema.name, missing).await? {
+            match result {
+                CommandResult::ColumnsAdded { rejected: errors } => rejected.extend(errors),
+                other => other.into_result(database, None)?,
             }
         }
-        Ok(Agreed { catalog: self.catalog(), refused })
+        Ok(AddColumnsResult { catalog: self.catalog(), rejected })
     }
 
-    /// Whether the tables and columns of all databases take as much as they may, so that no new ones are agreed on.
+    /// Returns whether the total schema size has reached its limit, so that no tables or columns
+    /// can be added.
     pub fn has_full_schema(&self) -> bool {
         self.metadata.state().has_full_schema()
     }
 
-    /// Forgets a database and drops its tables' rows in all shards.
+    /// Drops a database and removes the rows of its tables from all shards.
     pub async fn drop_database(&self, name: &str) -> Result<()> {
-        let asked = self.shared.chance.lock().number();
-        match self.metadata.decide(Command::DropDatabase { name: name.into(), asked }).await? {
-            Decided::Dropped { tables } => {
+        let request_id = self.context.id_generator.lock().next_id();
+        match self.metadata.propose(Command::DropDatabase { name: name.into(), request_id }).await? {
+            CommandResult::Dropped { tables } => {
                 self.drop_rows(&tables).await;
                 Ok(())
             }
-            other => other.expect_done(name, None),
+            other => other.into_result(name, None),
         }
     }
 
-    /// Forgets a table and drops its rows in all shards.
+    /// Drops a table and removes its rows from all shards.
     pub async fn drop_table(&self, database: &str, table: &str) -> Result<()> {
-        let asked = self.shared.chance.lock().number();
-        let command = Command::DropTable { database: database.into(), table: table.into(), asked };
-        match self.metadata.decide(command).await? {
-            Decided::Dropped { tables } => {
+        let request_id = self.context.id_generator.lock().next_id();
+        let command = Command::DropTable { database: database.into(), table: table.into(), request_id };
+        match self.metadata.propose(command).await? {
+            CommandResult::Dropped { tables } => {
                 self.drop_rows(&tables).await;
                 Ok(())
             }
-            other => other.expect_done(database, Some(table)),
+            other => other.into_result(database, Some(table)),
         }
     }
 
-    /// Sets how long rows are kept; `None` for ever.
+    /// Sets a database's retention period in nanoseconds. `None` retains rows forever.
     pub async fn set_retention(&self, database: &str, retention_ns: Option<i64>) -> Result<()> {
-        let decided = self.metadata.decide(Command::SetRetention { database: database.into(), retention_ns }).await?;
-        decided.expect_done(database, None)?;
-        self.cutoffs.advance(Some(database)).await
+        let result = self.metadata.propose(Command::SetRetention { database: database.into(), retention_ns }).await?;
+        result.into_result(database, None)?;
+        self.retention.advance(Some(database)).await
     }
 
-    /// The instant before which rows of a database are refused and hidden, if it has (or had) a retention.
-    pub fn cutoff(&self, database: &DatabaseSchema) -> Option<Timestamp> {
+    /// Returns the retention cutoff of a database that has, or once had, a retention period. Older
+    /// rows are rejected on write and hidden from queries.
+    pub fn retention_cutoff(&self, database: &DatabaseSchema) -> Option<Timestamp> {
         self.metadata.state().cutoffs.get(&database.id).copied()
     }
 
-    /// Tells every shard that these tables' rows are gone. Nobody sees them any more in any case: a shard that cannot be told now is told by
-    /// whoever leads it next, and an error would have the asker repeat what is done.
+    /// Proposes a drop entry for `tables` to every shard.
+    ///
+    /// Failures are only logged. The rows are already invisible, a shard that is unavailable now
+    /// gets the entry from its next leader, and an error would make the client retry a drop that
+    /// has succeeded.
     async fn drop_rows(&self, tables: &[TableId]) {
-        let all = self.shards_that_run().into_iter().map(|shard| async move {
-            for entry in Entry::drops(tables) {
+        let proposals = self.running_shards().into_iter().map(|shard| async move {
+            for entry in Entry::drop_tables(tables) {
                 self.propose(shard, entry).await?;
             }
             Ok::<(), Error>(())
         });
-        for error in join_all(all).await.into_iter().filter_map(Result::err) {
-            tracing::warn!(%error, "a shard is told later that tables were dropped");
+        for error in join_all(proposals).await.into_iter().filter_map(Result::err) {
+            tracing::warn!(%error, "failed to propagate table drop to shard; will retry later");
         }
     }
 
-    /// Tells a shard of the drops that it has missed, before it is given parts of these tables. It would acknowledge rows that nobody sees, of
-    /// a sender that has missed them too.
-    pub(crate) async fn drop_forgotten(&self, replica: &Replica, parts: &[WritePart]) -> Result<()> {
+    /// Proposes any table drops that the shard has missed for the tables in `writes`. Otherwise the
+    /// shard would acknowledge invisible rows from a sender that has also missed the drop.
+    pub(crate) async fn apply_missed_drops(&self, replica: &Replica, writes: &[ShardWrite]) -> Result<()> {
         let catalog = self.catalog();
-        let tables = parts.iter().flat_map(|part| &part.batches).map(|batch| batch.table);
+        let tables = writes.iter().flat_map(|write| &write.batches).map(|batch| batch.table);
         let mut missed: Vec<TableId> =
-            tables.filter(|table| catalog.has_forgotten(*table) && !replica.store().has_dropped(*table)).collect();
+            tables.filter(|table| catalog.is_dropped(*table) && !replica.store().is_table_dropped(*table)).collect();
         missed.sort_unstable();
         missed.dedup();
-        for entry in Entry::drops(&missed) {
-            // Boxed: it is rare, and every write would hold its room.
+        for entry in Entry::drop_tables(&missed) {
+            // Box this cold path to keep the write future small.
             Box::pin(replica.propose(entry)).await?;
         }
         Ok(())

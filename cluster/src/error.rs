@@ -1,4 +1,4 @@
-//! What goes wrong between asking for agreement and having it.
+//! The error type of the cluster crate.
 
 use model::schema::SchemaError;
 use model::{ErrorKind, NodeId, ShardId};
@@ -6,282 +6,279 @@ use thiserror::Error;
 
 use crate::tokens::{MAX_TOKEN_NAME_BYTES, MAX_TOKENS};
 
-/// An error of this crate; [`kind`](Error::kind) tells what can be done about it.
+/// An error from the cluster layer. [`kind`](Error::kind) classifies it for the caller.
 #[derive(Debug, Error)]
 pub enum Error {
-    /// The schema that was asked for cannot be.
+    /// The requested schema is invalid.
     #[error(transparent)]
     Schema(#[from] SchemaError),
-    /// A database that nobody created.
+    /// The database does not exist.
     #[error("database not found: \"{name}\"")]
-    NoDatabase {
-        /// Its name.
+    DatabaseNotFound {
+        /// The database name.
         name: String,
     },
-    /// A table that nobody wrote to.
+    /// The table does not exist.
     #[error("table not found: \"{name}\"")]
-    NoTable {
-        /// Its name.
+    TableNotFound {
+        /// The table name.
         name: String,
     },
-    /// A database that exists otherwise than asked.
+    /// The database already exists with different settings.
     #[error(
-        "database \"{name}\" exists already with routing tag \"{routing_tag}\", which cannot be changed; its retention can, by ALTER DATABASE … SET retention"
+        "database \"{name}\" already exists with routing tag \"{routing_tag}\", which cannot be changed; to change its retention, use ALTER DATABASE … SET retention"
     )]
     DatabaseExists {
-        /// Its name.
+        /// The database name.
         name: String,
-        /// Its routing tag.
+        /// The routing tag of the existing database.
         routing_tag: String,
     },
-    /// A token's name that another one has.
-    #[error("there is a token '{name}' already: revoke it first, or choose another name")]
+    /// A token with this name already exists.
+    #[error("token '{name}' already exists: revoke it first, or choose another name")]
     TokenExists {
-        /// The name.
+        /// The token name.
         name: String,
     },
-    /// A token's name that is empty, too long or not printable.
-    #[error("a token's name is 1 to {MAX_TOKEN_NAME_BYTES} bytes of printable text")]
-    BadTokenName,
-    /// As many tokens as there may be.
-    #[error("there are {MAX_TOKENS} tokens already: revoke those that nobody uses")]
+    /// The token name is empty, too long or not printable.
+    #[error("invalid token name: use 1 to {MAX_TOKEN_NAME_BYTES} bytes of printable text")]
+    InvalidTokenName,
+    /// The maximum number of tokens has been reached.
+    #[error("too many tokens (limit {MAX_TOKENS}): revoke unused tokens")]
     TooManyTokens,
-    /// A token that nobody made.
-    #[error("there is no token '{name}'")]
-    NoToken {
-        /// Its name.
+    /// The token does not exist.
+    #[error("token '{name}' not found")]
+    TokenNotFound {
+        /// The token name.
         name: String,
     },
-    /// Nobody could make or revoke tokens any more.
+    /// The request would remove the last token that can create and revoke tokens.
     #[error(
-        "one token at least must be an admin of all databases: make such a token first (where nobody knows its secret any more, \
-         'alluvium token reset' on a stopped node makes a new one)"
+        "cannot revoke the last admin token for all databases: create another one first (if its secret is lost, run 'alluvium token reset' on a stopped node)"
     )]
-    NoAdminLeft,
-    /// Nobody leads the shard right now; outcome known: nothing was stored.
-    #[error("shard {shard} has no leader right now")]
+    LastAdminToken,
+    /// The shard currently has no leader. Nothing was stored.
+    #[error("shard {shard} currently has no leader")]
     NoLeader {
         /// The shard.
         shard: ShardId,
     },
-    /// This node has no replica of the shard, or does not lead it.
-    #[error("shard {shard} is not led by this node{}", leader.map_or(String::new(), |node| format!(", but by node {node}")))]
-    NotHere {
+    /// This node has no replica of the shard, or is not its leader.
+    #[error("this node is not the leader of shard {shard}{}", leader.map_or(String::new(), |node| format!("; the leader is node {node}")))]
+    NotLeader {
         /// The shard.
         shard: ShardId,
-        /// Who leads it, as far as this node knows.
+        /// The leader, if this node knows it.
         leader: Option<NodeId>,
     },
-    /// A node could not be reached; nothing was sent.
-    #[error("could not reach {node}: {why}")]
+    /// A node could not be reached. The request was not sent.
+    #[error("could not reach {node}: {reason}")]
     Unreachable {
-        /// Its address or number.
+        /// The node's address or id.
         node: String,
-        /// Why.
-        why: String,
+        /// The cause of the failure.
+        reason: String,
     },
-    /// A node was asked and did not answer as it should; what it did is not known.
-    #[error("{node} did not answer: {why}")]
+    /// A request to a peer failed or got an invalid response. The peer may have executed it.
+    #[error("request to {node} failed: {reason}")]
     PeerFailed {
-        /// Its address.
+        /// The peer's address or id.
         node: String,
-        /// Why.
-        why: String,
+        /// The cause of the failure.
+        reason: String,
     },
-    /// Nobody leads the metadata group right now, or it cannot be reached.
-    #[error("the metadata group has no leader that this node can reach: {why}")]
+    /// The metadata group has no leader, or the leader is unreachable.
+    #[error("no reachable metadata leader: {reason}")]
     NoMetadataLeader {
-        /// What was tried last.
-        why: String,
+        /// The cause of the last failed attempt.
+        reason: String,
     },
-    /// Too few members of a shard have done what must be done before it can go on.
-    #[error("no majority of shard {shard} {what}: {why}")]
-    NoMajority {
+    /// Fewer than a quorum of a shard's replicas have completed a required step.
+    #[error("no quorum of shard {shard} {condition}: {reason}")]
+    NoQuorum {
         /// The shard.
         shard: ShardId,
-        /// What they have not done.
-        what: String,
+        /// The unmet condition, worded to complete the message, such as "has fetched the new
+        /// files".
+        condition: String,
         /// The last failure.
-        why: String,
+        reason: String,
     },
-    /// The nodes are not of one cluster.
-    #[error("{why}")]
-    OtherCluster {
-        /// Which clusters, and the way out.
-        why: String,
+    /// The nodes belong to different clusters, or this node cannot join the cluster.
+    #[error("{reason}")]
+    ClusterMismatch {
+        /// A description of the mismatch and its remedy.
+        reason: String,
     },
-    /// What was asked for rests on a state that is no more.
-    #[error("the cluster has changed meanwhile: {what}; look at it again and repeat the request if it still makes sense")]
-    Outdated {
-        /// What was asked for.
-        what: String,
+    /// The request was based on cluster state that has since changed.
+    #[error("cluster state has changed: {detail}; check the current state and retry if the request still applies")]
+    PreconditionFailed {
+        /// A description of the failed precondition.
+        detail: String,
     },
-    /// A shard that nobody made.
-    #[error("there is no shard {shard}")]
-    NoShard {
-        /// Its number.
+    /// The shard does not exist.
+    #[error("shard {shard} not found")]
+    ShardNotFound {
+        /// The shard id.
         shard: ShardId,
     },
-    /// A place to split a shard that is not inside of it.
+    /// The split point is not inside the shard's hash range.
     #[error(
-        "shard {shard} cannot be split at {at}: its routing hashes are {first} to {last}, and the new shard begins above the first of them"
+        "invalid split point {at} for shard {shard}: its routing hashes are {first} to {last}; choose a hash in that range other than the first"
     )]
-    OutOfRange {
+    InvalidSplitPoint {
         /// The shard.
         shard: ShardId,
-        /// The place.
+        /// The requested split point.
         at: u64,
-        /// Its first routing hash.
+        /// The shard's first routing hash.
         first: u64,
-        /// Its last one.
+        /// The shard's last routing hash, inclusive.
         last: u64,
     },
-    /// The shard has another range than the asker knew: it was split, or its replica here has not heard of it yet.
-    #[error("shard {shard} has another range by now: it was split a moment ago")]
+    /// The shard's hash range differs from the one the caller expected: the shard was split, or the
+    /// local replica has not applied the split yet.
+    #[error("hash range of shard {shard} has changed: the shard was just split")]
     RangeChanged {
         /// The shard.
         shard: ShardId,
     },
-    /// Nothing is given up of a group that can still decide.
+    /// Unsafe recovery was rejected because the group still has a quorum.
     #[error(
-        "{left} of the {of} nodes that keep {what} are in reach: nothing of it is lost, and nothing is given up; where it has no \
-         leader, start the others"
+        "recovery is not needed: {reachable} of the {total} nodes that hold {group} are reachable, so no data is lost and no node was removed; if it has no leader, start the other nodes"
     )]
-    NotLost {
-        /// The shard, or the metadata group.
-        what: String,
-        /// Nodes in reach.
-        left: usize,
-        /// All of them.
-        of: usize,
+    QuorumNotLost {
+        /// The name of the shard or the metadata group.
+        group: String,
+        /// The number of reachable nodes.
+        reachable: usize,
+        /// The total number of nodes.
+        total: usize,
     },
-    /// What is left of a shard is a replica that has stopped, whose files may be whole.
+    /// The only remaining replica of the shard has stopped, and its files may be intact.
     #[error(
-        "the only replica of shard {shard} that is left is on node {node} and has stopped: {why}. Nothing is given up: save what you need of \
-         its folder shards/{shard}; then stop that node, remove the folder, start it and try again, and the shard begins empty"
+        "the only remaining replica of shard {shard} is on node {node} and has stopped: {reason}. Nothing was removed. Back up what you need from its directory shards/{shard}; then stop that node, delete the directory, start the node and retry to re-create the shard empty"
     )]
-    OnlyStopped {
+    OnlyReplicaStopped {
         /// The shard.
         shard: ShardId,
         /// The node's name.
         node: String,
-        /// Why it has stopped.
-        why: String,
+        /// The reason why the replica stopped.
+        reason: String,
     },
-    /// The rows of a shard that is split off are still in a replica of the other half.
+    /// The rows of a newly split shard are still in a replica of its parent shard.
     #[error(
-        "node {node} has rows of shard {shard} in its replica of shard {parent}, from which they are split off. Nothing is given up: recover shard \
-         {parent} first where it is lost too; then, if shard {shard} has no leader after a moment, try again. If that node was away for the whole \
-         split, these rows go when shard {parent} is recovered: save what you need of its folder shards/{parent} before"
+        "split is incomplete: node {node} has rows of shard {shard} in its replica of the parent shard {parent}. Nothing was removed. If shard {parent} is lost too, recover it first; then retry if shard {shard} does not elect a leader shortly. If that node was offline for the entire split, recovering shard {parent} discards these rows: first back up what you need from its directory shards/{parent}"
     )]
-    NotFounded {
-        /// The new shard.
+    SplitIncomplete {
+        /// The child shard.
         shard: ShardId,
-        /// The one that is split.
+        /// The shard that is being split.
         parent: ShardId,
         /// The node's name.
         node: String,
     },
-    /// The outcome of a write is not known: it may or may not be stored.
-    #[error("the outcome of a write to shard {shard} is unknown: {why}")]
-    Unknown {
+    /// The outcome of a write is unknown: it may or may not have been stored.
+    #[error("the outcome of a write to shard {shard} is unknown: {reason}")]
+    OutcomeUnknown {
         /// The shard.
         shard: ShardId,
-        /// Why.
-        why: String,
+        /// The cause of the failure.
+        reason: String,
     },
-    /// Too much is waiting already.
-    #[error("{what} is full: {limit} bytes are waiting already")]
+    /// A queue or buffer has reached its size limit.
+    #[error("{resource} is full: {limit} bytes are already pending")]
     Overloaded {
-        /// Which queue.
-        what: String,
-        /// Its bound.
+        /// The name of the queue or buffer.
+        resource: String,
+        /// The limit in bytes.
         limit: u64,
     },
-    /// Too many are waiting already.
-    #[error("{what} is full: {limit} requests are waiting already")]
+    /// A queue has reached its request limit.
+    #[error("{resource} is full: {limit} requests are already pending")]
     Busy {
-        /// Which queue.
-        what: String,
-        /// Its bound.
+        /// The name of the queue.
+        resource: String,
+        /// The limit in requests.
         limit: usize,
     },
-    /// There is no room on the disk of this shard.
+    /// The shard's disk is full.
     #[error("{0}")]
     DiskFull(String),
-    /// Something else that will pass: another waited for it too, or another node did.
+    /// Any other transient error, as duplicated for another waiter or received from another node.
     #[error("{0}")]
-    TryAgain(String),
-    /// The node is stopping.
+    Unavailable(String),
+    /// The node is shutting down.
     #[error("the node is shutting down")]
     ShuttingDown,
-    /// This shard has stopped until it is repaired.
-    #[error("{what} has stopped: {why}")]
+    /// A group has stopped and needs repair.
+    #[error("{group} has stopped: {reason}")]
     Stopped {
-        /// The shard or the metadata group.
-        what: String,
+        /// The name of the shard or the metadata group.
+        group: String,
         /// The first error.
-        why: String,
+        reason: String,
     },
-    /// Storage's own error.
+    /// An error from the storage layer.
     #[error(transparent)]
     Storage(#[from] storage::Error),
 }
 
 impl Error {
-    /// The same error for another who waited for the same thing.
-    pub fn again(&self) -> Error {
+    /// Returns an equivalent error for another caller that waited on the same operation.
+    pub fn duplicate(&self) -> Error {
         match self {
             Error::NoLeader { shard } => Error::NoLeader { shard: *shard },
-            Error::NotHere { shard, leader } => Error::NotHere { shard: *shard, leader: *leader },
+            Error::NotLeader { shard, leader } => Error::NotLeader { shard: *shard, leader: *leader },
             Error::RangeChanged { shard } => Error::RangeChanged { shard: *shard },
-            Error::NoMetadataLeader { why } => Error::NoMetadataLeader { why: why.clone() },
-            Error::Unreachable { node, why } => Error::Unreachable { node: node.clone(), why: why.clone() },
-            Error::PeerFailed { node, why } => Error::PeerFailed { node: node.clone(), why: why.clone() },
-            Error::Unknown { shard, why } => Error::Unknown { shard: *shard, why: why.clone() },
-            Error::Stopped { what, why } => Error::Stopped { what: what.clone(), why: why.clone() },
+            Error::NoMetadataLeader { reason } => Error::NoMetadataLeader { reason: reason.clone() },
+            Error::Unreachable { node, reason } => Error::Unreachable { node: node.clone(), reason: reason.clone() },
+            Error::PeerFailed { node, reason } => Error::PeerFailed { node: node.clone(), reason: reason.clone() },
+            Error::OutcomeUnknown { shard, reason } => Error::OutcomeUnknown { shard: *shard, reason: reason.clone() },
+            Error::Stopped { group, reason } => Error::Stopped { group: group.clone(), reason: reason.clone() },
             Error::ShuttingDown => Error::ShuttingDown,
-            Error::Overloaded { what, limit } => Error::Overloaded { what: what.clone(), limit: *limit },
-            Error::Busy { what, limit } => Error::Busy { what: what.clone(), limit: *limit },
-            Error::DiskFull(why) => Error::DiskFull(why.clone()),
+            Error::Overloaded { resource, limit } => Error::Overloaded { resource: resource.clone(), limit: *limit },
+            Error::Busy { resource, limit } => Error::Busy { resource: resource.clone(), limit: *limit },
+            Error::DiskFull(reason) => Error::DiskFull(reason.clone()),
             Error::Storage(full @ storage::Error::DiskFull { .. }) => Error::DiskFull(full.to_string()),
-            other if other.kind() == ErrorKind::TryAgain => Error::TryAgain(other.to_string()),
-            other => Error::Stopped { what: "this part of the node".to_owned(), why: other.to_string() },
+            other if other.kind() == ErrorKind::Unavailable => Error::Unavailable(other.to_string()),
+            other => Error::Stopped { group: "a component of this node".to_owned(), reason: other.to_string() },
         }
     }
 
-    /// What the one who gets it can do about it.
+    /// Returns the error's class, which determines how the caller should react.
     pub fn kind(&self) -> ErrorKind {
         match self {
             Error::Schema(_)
-            | Error::NoDatabase { .. }
-            | Error::NoTable { .. }
+            | Error::DatabaseNotFound { .. }
+            | Error::TableNotFound { .. }
             | Error::DatabaseExists { .. }
             | Error::TokenExists { .. }
-            | Error::BadTokenName
+            | Error::InvalidTokenName
             | Error::TooManyTokens
-            | Error::NoToken { .. }
-            | Error::NoAdminLeft => ErrorKind::YourRequest,
+            | Error::TokenNotFound { .. }
+            | Error::LastAdminToken => ErrorKind::InvalidRequest,
             Error::NoLeader { .. }
             | Error::RangeChanged { .. }
-            | Error::Unknown { .. }
+            | Error::OutcomeUnknown { .. }
             | Error::Overloaded { .. }
             | Error::Busy { .. }
             | Error::DiskFull(_)
-            | Error::TryAgain(_)
-            | Error::NotHere { .. }
+            | Error::Unavailable(_)
+            | Error::NotLeader { .. }
             | Error::Unreachable { .. }
             | Error::PeerFailed { .. }
             | Error::NoMetadataLeader { .. }
-            | Error::NoMajority { .. }
-            | Error::ShuttingDown => ErrorKind::TryAgain,
-            Error::Outdated { .. }
-            | Error::NotLost { .. }
-            | Error::OnlyStopped { .. }
-            | Error::NotFounded { .. }
-            | Error::NoShard { .. }
-            | Error::OutOfRange { .. } => ErrorKind::YourRequest,
-            Error::Stopped { .. } | Error::OtherCluster { .. } => ErrorKind::Broken,
+            | Error::NoQuorum { .. }
+            | Error::ShuttingDown => ErrorKind::Unavailable,
+            Error::PreconditionFailed { .. }
+            | Error::QuorumNotLost { .. }
+            | Error::OnlyReplicaStopped { .. }
+            | Error::SplitIncomplete { .. }
+            | Error::ShardNotFound { .. }
+            | Error::InvalidSplitPoint { .. } => ErrorKind::InvalidRequest,
+            Error::Stopped { .. } | Error::ClusterMismatch { .. } => ErrorKind::Internal,
             Error::Storage(e) => e.kind(),
         }
     }

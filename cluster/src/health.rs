@@ -1,59 +1,60 @@
-//! Whether this node, or one of its groups, must stop, and why. The first reason stays.
+//! Fatal-error state of the node and of each Raft group. Only the first reason is recorded.
 
 use std::sync::OnceLock;
 
 use tokio::sync::watch;
 
-/// The node's health: once it has a reason to stop, it never loses it.
+/// The node's fatal-error state. Once set, it is never cleared.
 #[derive(Debug)]
 pub(crate) struct Health {
-    why: watch::Sender<Option<String>>,
+    reason: watch::Sender<Option<String>>,
 }
 
 impl Health {
     pub(crate) fn new() -> Health {
-        Health { why: watch::Sender::new(None) }
+        Health { reason: watch::Sender::new(None) }
     }
 
-    /// The process must not go on: a log could not be synced, say, and what is on disk is unknown.
-    pub(crate) fn stop(&self, why: String) {
-        self.why.send_if_modified(|now| {
-            let first = now.is_none();
-            if first {
-                tracing::error!(why, "the node must stop");
-                *now = Some(why);
+    /// Records that the process must stop, for example because a log sync failed and the on-disk
+    /// state is unknown.
+    pub(crate) fn stop(&self, reason: String) {
+        self.reason.send_if_modified(|current| {
+            let is_first = current.is_none();
+            if is_first {
+                tracing::error!(reason, "fatal error; the node must stop");
+                *current = Some(reason);
             }
-            first
+            is_first
         });
     }
 
-    /// The reason, if there is one.
-    pub(crate) fn stopped(&self) -> Option<String> {
-        self.why.borrow().clone()
+    /// Returns the reason why the node must stop, if any.
+    pub(crate) fn stop_reason(&self) -> Option<String> {
+        self.reason.borrow().clone()
     }
 
-    /// Returns with the reason as soon as there is one.
+    /// Waits until the node must stop, and returns the reason.
     pub(crate) async fn wait_stopped(&self) -> String {
-        let mut why = self.why.subscribe();
-        let now = why.wait_for(Option::is_some).await.expect("the sender is ours");
-        now.clone().expect("waited for it")
+        let mut receiver = self.reason.subscribe();
+        let current = receiver.wait_for(Option::is_some).await.expect("the sender is owned by self");
+        current.clone().expect("the reason is set")
     }
 }
 
-/// One group's health: the others go on when it stops.
+/// The fatal-error state of one group. Other groups keep running when it stops.
 #[derive(Debug, Default)]
 pub(crate) struct GroupHealth {
-    why: OnceLock<String>,
+    reason: OnceLock<String>,
 }
 
 impl GroupHealth {
-    pub(crate) fn stop(&self, what: &str, why: String) {
-        if self.why.set(why).is_ok() {
-            tracing::error!(group = what, why = self.why.get(), "a group has stopped; the others go on");
+    pub(crate) fn stop(&self, group_name: &str, reason: String) {
+        if self.reason.set(reason).is_ok() {
+            tracing::error!(group = group_name, why = self.reason.get(), "group stopped; other groups keep running");
         }
     }
 
-    pub(crate) fn stopped(&self) -> Option<&str> {
-        self.why.get().map(String::as_str)
+    pub(crate) fn stop_reason(&self) -> Option<&str> {
+        self.reason.get().map(String::as_str)
     }
 }

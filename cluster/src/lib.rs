@@ -1,23 +1,27 @@
-//! Who owns what, and agreement: raft groups, the shard map, the metadata group.
+//! Replication and cluster membership: Raft groups, the shard map and the metadata group.
 //!
-//! `cluster` knows no line protocol, no SQL and no Parquet. Every shard is a raft group, of one voter on a single node;
-//! the metadata group agrees on databases, tables, columns, nodes and the shard map.
+//! This crate knows nothing about line protocol, SQL or Parquet. Every shard is a Raft group, with
+//! a single voter on a standalone node. The metadata group replicates databases, tables, columns,
+//! nodes and the shard map.
 //!
-//! | file | answers |
+//! | Module | Responsibility |
 //! |---|---|
-//! | [`node`], `options` | what other crates may ask of a node; how it takes part |
-//! | `start`, `directory` | how a node starts and finds the others; whose its directory is, and whether its disk serves |
-//! | `forward`, `replica` | a write's way to the leader of its shard; there: queue, group commit, propose, answer |
-//! | `read_point` | the point at which a query reads a shard |
-//! | `group`, `log_store`, `state_machine` | raft's types and leaders, its log in `storage::wal`, its entries applied |
-//! | `upkeep`, `files` | seal, flush, let go of the log, compact, expire, repair; files between replicas |
-//! | `metadata`, `databases`, [`nodes`], [`tokens`] | what all nodes agree on: tables and columns, who does what, who is let in |
-//! | [`shard_map`], `placement`, `residents` | device to shard; where replicas should be; which ones live here |
-//! | `split`, `moves` | one range becoming two; what is and was on its way |
-//! | `recover` | giving up replicas that are gone for ever, on an operator's word |
-//! | [`peer`], [`trace`] | what nodes say to each other; the trace that it belongs to |
-//! | `status`, `health`, `clock` | what nodes tell of their shards; must this one stop; what time is it |
-//! | [`error`], [`metrics`] | what went wrong, and what can be done about it; figures |
+//! | `cluster`, `config` | public API of a node; its options |
+//! | `startup`, `discovery`, `context` | node startup, peer discovery, shared node state |
+//! | `data_dir`, `verify` | data directory identity, disk monitoring, offline checks |
+//! | `routing` | leader lookup and request forwarding |
+//! | `replica` | group commit, reads, shard state machine, file transfer |
+//! | `replica_manager` | opening and closing local replicas |
+//! | `raft` | openraft types, log store, network, read index |
+//! | `maintenance` | seal, flush, log purge, compaction, file repair |
+//! | `metadata`, `state` | the metadata group and its replicated state |
+//! | `shard_map`, `node_info`, `auth` | hash ranges, node records, access tokens |
+//! | `controller` | membership, balancing, splits, retention, failure detection |
+//! | `recovery` | operator-initiated recovery after quorum loss |
+//! | `service` | catalog operations and status reporting |
+//! | `rpc`, `rpc_server`, `trace` | outbound and inbound peer RPC; trace propagation |
+//! | `health`, `clock` | fatal-error state; the clock for retention |
+//! | `error`, `metrics` | the error type; Prometheus metrics |
 
 mod clock;
 mod databases;
@@ -49,21 +53,21 @@ pub mod tokens;
 pub mod trace;
 mod upkeep;
 
-pub use databases::Agreed;
-pub use directory::check::{catalog_of, check_data_dir, unlisted_shards};
+pub use databases::AddColumnsResult;
+pub use directory::check::{check_data_dir, find_shards_without_manifest, read_catalog};
 pub use error::Error;
-pub use metadata::{RecoveredMetadata, recover_stopped};
+pub use metadata::{RecoveredMetadata, recover_metadata_offline};
 pub use metrics::Metrics;
-pub use moves::{Move, MoveKind, MoveState};
-pub use node::{Applied, Clock, Cluster};
+pub use moves::{OperationKind, OperationState, ShardOperation};
+pub use node::{ApplyResult, Clock, Cluster};
 pub use nodes::{NodeInfo, NodeState, Roles};
-pub use options::{ClusterOptions, GONE_AFTER, KEPT_LOG_BYTES, PeerOptions};
-pub use read_point::ReadPoint;
-pub use recover::{Held, Recovered};
+pub use options::{ClusterOptions, DEFAULT_DEAD_NODE_TIMEOUT, DEFAULT_RETAINED_LOG_BYTES, PeerOptions};
+pub use read_point::LinearizableRead;
+pub use recover::{RecoveredLog, ShardRecoveryReport};
 pub use shard_map::ShardMap;
 pub use status::ShardStatus;
-pub use storage::entry::{Outcome, RetryWindow, WritePart};
+pub use storage::entry::{ApplyOutcome, RetryWindow, ShardWrite};
 pub use tokens::{Access, Forbidden, Permission, Token, TokenHash};
 
-/// What cluster's functions give.
+/// The result type of this crate.
 pub type Result<T> = std::result::Result<T, Error>;

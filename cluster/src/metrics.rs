@@ -1,20 +1,20 @@
-//! What an operator watches of agreement, its logs, and upkeep.
+//! Prometheus metrics for consensus, Raft logs and maintenance.
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
 
-/// This crate's metrics, of all shards together; clones share them.
+/// The metrics of this crate, aggregated over all shards. Clones share the same values.
 #[derive(Clone, Debug)]
 pub struct Metrics {
-    pub(crate) group_parts: Histogram,
+    pub(crate) group_writes: Histogram,
     pub(crate) group_bytes: Histogram,
     pub(crate) propose_seconds: Histogram,
     pub(crate) waiting_bytes: Gauge,
     pub(crate) leaderless_requests: Gauge,
     pub(crate) memtable_bytes: Gauge,
-    pub(crate) refused: Counter,
+    pub(crate) writes_rejected: Counter,
     pub(crate) applied_rows: Counter,
     pub(crate) flush_seconds: Histogram,
     pub(crate) flush_rows: Counter,
@@ -24,25 +24,25 @@ pub struct Metrics {
     pub(crate) compaction_rows: Counter,
     pub(crate) compaction_bytes: Counter,
     pub(crate) compaction_failures: Counter,
-    pub(crate) damaged_files: Gauge,
+    pub(crate) corrupt_files: Gauge,
     pub(crate) repaired_files: Counter,
     pub(crate) scrubbed_bytes: Counter,
-    pub(crate) disk_waited_seconds: Gauge,
-    logs: storage::wal::Metrics,
+    pub(crate) disk_stall_seconds: Gauge,
+    logs: storage::wal::WalMetrics,
 }
 
 impl Metrics {
-    /// All at nothing, but for those of the logs, which their disk's syncer counts.
-    pub(crate) fn new(logs: storage::wal::Metrics) -> Metrics {
+    /// Creates zeroed metrics. The WAL metrics in `logs` are maintained by the disk's syncer.
+    pub(crate) fn new(logs: storage::wal::WalMetrics) -> Metrics {
         let seconds = || Histogram::new(exponential_buckets(0.000_1, 2.0, 18));
         Metrics {
-            group_parts: Histogram::new(exponential_buckets(1.0, 2.0, 11)),
+            group_writes: Histogram::new(exponential_buckets(1.0, 2.0, 11)),
             group_bytes: Histogram::new(exponential_buckets(64.0, 4.0, 8)),
             propose_seconds: seconds(),
             waiting_bytes: Gauge::default(),
             leaderless_requests: Gauge::default(),
             memtable_bytes: Gauge::default(),
-            refused: Counter::default(),
+            writes_rejected: Counter::default(),
             applied_rows: Counter::default(),
             flush_seconds: seconds(),
             flush_rows: Counter::default(),
@@ -52,47 +52,52 @@ impl Metrics {
             compaction_rows: Counter::default(),
             compaction_bytes: Counter::default(),
             compaction_failures: Counter::default(),
-            damaged_files: Gauge::default(),
+            corrupt_files: Gauge::default(),
             repaired_files: Counter::default(),
             scrubbed_bytes: Counter::default(),
-            disk_waited_seconds: Gauge::default(),
+            disk_stall_seconds: Gauge::default(),
             logs,
         }
     }
 
-    /// Names them in a registry.
+    /// Registers all metrics with `registry`.
     pub fn register(&self, registry: &mut Registry) {
         self.logs.register(registry);
         let r = registry;
-        r.register("alluvium_group_parts", "Parts of requests and bundles committed as one log entry", self.group_parts.clone());
-        r.register_with_unit("alluvium_group", "Bytes of log entries of writes", Unit::Bytes, self.group_bytes.clone());
+        r.register("alluvium_group_parts", "Shard writes committed together in one log entry", self.group_writes.clone());
+        r.register_with_unit("alluvium_group", "Size of log entries that contain writes", Unit::Bytes, self.group_bytes.clone());
         r.register_with_unit(
             "alluvium_propose",
-            "From a write's arrival at its shard to its being applied",
+            "Time from a write's arrival at its shard until it is applied",
             Unit::Seconds,
             self.propose_seconds.clone(),
         );
-        r.register_with_unit("alluvium_waiting", "Bytes of writes not yet applied", Unit::Bytes, self.waiting_bytes.clone());
-        r.register("alluvium_leaderless_requests", "Requests that wait for their shard to be led", self.leaderless_requests.clone());
-        r.register_with_unit("alluvium_memtable", "Memory of points that are in no file yet", Unit::Bytes, self.memtable_bytes.clone());
-        r.register("alluvium_writes_refused", "Writes refused because a queue or memory was full", self.refused.clone());
-        r.register("alluvium_applied_rows", "Rows of writes applied by this node's replicas", self.applied_rows.clone());
-        r.register_with_unit("alluvium_flush", "Memtables to files", Unit::Seconds, self.flush_seconds.clone());
-        r.register("alluvium_flush_rows", "Rows that flushes wrote to files", self.flush_rows.clone());
-        r.register("alluvium_flush_written_bytes", "Bytes that flushes wrote to files", self.flush_bytes.clone());
-        r.register("alluvium_flush_failures", "Flushes that failed", self.flush_failures.clone());
-        r.register_with_unit("alluvium_compaction", "Files to fewer files", Unit::Seconds, self.compaction_seconds.clone());
-        r.register("alluvium_compaction_rows", "Rows that compactions wrote to files", self.compaction_rows.clone());
-        r.register("alluvium_compaction_written_bytes", "Bytes that compactions wrote to files", self.compaction_bytes.clone());
-        r.register("alluvium_compaction_failures", "Compactions that failed", self.compaction_failures.clone());
-        r.register("alluvium_damaged_files", "Files that were found damaged and are not replaced yet", self.damaged_files.clone());
+        r.register_with_unit(
+            "alluvium_waiting",
+            "Size of writes that are queued or not yet applied",
+            Unit::Bytes,
+            self.waiting_bytes.clone(),
+        );
+        r.register("alluvium_leaderless_requests", "Requests waiting for their shard to elect a leader", self.leaderless_requests.clone());
+        r.register_with_unit("alluvium_memtable", "Memory used by memtables", Unit::Bytes, self.memtable_bytes.clone());
+        r.register("alluvium_writes_refused", "Writes rejected because a queue or memory limit was reached", self.writes_rejected.clone());
+        r.register("alluvium_applied_rows", "Rows applied by this node's replicas", self.applied_rows.clone());
+        r.register_with_unit("alluvium_flush", "Duration of memtable flushes", Unit::Seconds, self.flush_seconds.clone());
+        r.register("alluvium_flush_rows", "Rows written by flushes", self.flush_rows.clone());
+        r.register("alluvium_flush_written_bytes", "Bytes written by flushes", self.flush_bytes.clone());
+        r.register("alluvium_flush_failures", "Failed flushes", self.flush_failures.clone());
+        r.register_with_unit("alluvium_compaction", "Duration of compactions", Unit::Seconds, self.compaction_seconds.clone());
+        r.register("alluvium_compaction_rows", "Rows written by compactions", self.compaction_rows.clone());
+        r.register("alluvium_compaction_written_bytes", "Bytes written by compactions", self.compaction_bytes.clone());
+        r.register("alluvium_compaction_failures", "Failed compactions", self.compaction_failures.clone());
+        r.register("alluvium_damaged_files", "Corrupt files that have not been repaired yet", self.corrupt_files.clone());
         r.register(
             "alluvium_repaired_files",
-            "Damaged files that were replaced by whole ones of other replicas",
+            "Corrupt files replaced with an intact copy from another replica",
             self.repaired_files.clone(),
         );
-        r.register("alluvium_scrubbed_bytes", "Bytes of files that were read only to find damage", self.scrubbed_bytes.clone());
-        let help = "How long the oldest write or sync under way has taken, on a node with peers";
-        r.register_with_unit("alluvium_disk_waited", help, Unit::Seconds, self.disk_waited_seconds.clone());
+        r.register("alluvium_scrubbed_bytes", "Bytes read by the scrubber to detect corruption", self.scrubbed_bytes.clone());
+        let help = "Age of the oldest in-flight disk write or sync (not reported by standalone nodes)";
+        r.register_with_unit("alluvium_disk_waited", help, Unit::Seconds, self.disk_stall_seconds.clone());
     }
 }

@@ -1,133 +1,146 @@
-//! What is and was on its way: replicas that get other places, and shards that become two. Pure: the metadata group keeps it.
+//! History of shard operations: replica moves and splits. This is pure state, replicated by the
+//! metadata group.
 //!
-//! Each change has a line from when it is decided until long after it is done; the oldest lines of those that are done go.
+//! An operation is recorded when it is committed and stays in the history after it finishes. The
+//! oldest finished operations are evicted first.
 
 use std::fmt;
 
 use model::{NodeId, ShardId, Timestamp};
 use serde::{Deserialize, Serialize};
 
-/// Lines that are kept.
-const MAX_MOVES: usize = 200;
+/// Maximum number of operations in the history. Running operations are never evicted.
+const MAX_OPERATIONS: usize = 200;
 
-/// What a line tells of.
+/// Type of a shard operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum MoveKind {
-    /// The replicas get other places, or another one of them leads.
+pub enum OperationKind {
+    /// The shard's replica set or preferred leader changes.
     Move,
-    /// The shard's range becomes two.
+    /// The shard's hash range is split in two.
     Split,
 }
 
-/// How far it is.
+/// Progress of a shard operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum MoveState {
-    /// It is on its way.
+pub enum OperationState {
+    /// The operation is in progress.
     Running,
-    /// It is done.
+    /// The operation has completed.
     Done,
-    /// Another change of the same shard was decided before it was done.
+    /// Another operation on the same shard superseded this one before it completed.
     Replaced,
 }
 
-impl fmt::Display for MoveKind {
+impl fmt::Display for OperationKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            MoveKind::Move => "move",
-            MoveKind::Split => "split",
+            OperationKind::Move => "move",
+            OperationKind::Split => "split",
         })
     }
 }
 
-impl fmt::Display for MoveState {
+impl fmt::Display for OperationState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            MoveState::Running => "running",
-            MoveState::Done => "done",
-            MoveState::Replaced => "replaced",
+            OperationState::Running => "running",
+            OperationState::Done => "done",
+            OperationState::Replaced => "replaced",
         })
     }
 }
 
-/// One line of `system.moves`.
+/// A replica move or a shard split. Corresponds to one row of `system.moves`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Move {
-    /// Its number; grows.
+pub struct ShardOperation {
+    /// Monotonically increasing id.
     pub id: u64,
-    /// What it is.
-    pub kind: MoveKind,
-    /// The shard that moves or is split.
+    /// Type of the operation.
+    pub kind: OperationKind,
+    /// The shard that is moved or split.
     pub shard: ShardId,
-    /// The shard that is split off.
+    /// The new shard, for a split.
     pub child: Option<ShardId>,
-    /// The nodes that held the replicas.
+    /// The nodes that held the replicas before the operation.
     pub from: Vec<NodeId>,
-    /// The nodes that are to hold them; of a split, the new shard's.
+    /// The target nodes. For a split, these are the nodes of the new shard.
     pub to: Vec<NodeId>,
-    /// How far it is.
-    pub state: MoveState,
-    /// When it was decided, by the clock of whoever asked; `None`: an older program asked.
+    /// Progress of the operation.
+    pub state: OperationState,
+    /// Start time, by the clock of the proposing node. `None` if an older version proposed it.
     pub started: Option<Timestamp>,
-    /// When it was done, by the clock of whoever saw it.
+    /// Completion time, by the clock of the node that observed it.
     pub finished: Option<Timestamp>,
 }
 
-/// The lines, oldest first.
+/// Running and recently finished operations, oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Moves {
-    next: u64,
-    lines: Vec<Move>,
+pub(crate) struct OperationHistory {
+    next_id: u64,
+    operations: Vec<ShardOperation>,
 }
 
-impl Moves {
-    pub(crate) fn lines(&self) -> &[Move] {
-        &self.lines
+impl OperationHistory {
+    pub(crate) fn operations(&self) -> &[ShardOperation] {
+        &self.operations
     }
 
-    /// The one of a shard that is on its way.
-    pub(crate) fn running(&self, kind: MoveKind, shard: ShardId) -> Option<&Move> {
-        self.lines.iter().rev().find(|line| line.kind == kind && line.shard == shard && line.state == MoveState::Running)
+    /// Returns the running operation of the given kind on `shard`.
+    pub(crate) fn running(&self, kind: OperationKind, shard: ShardId) -> Option<&ShardOperation> {
+        self.operations
+            .iter()
+            .rev()
+            .find(|operation| operation.kind == kind && operation.shard == shard && operation.state == OperationState::Running)
     }
 
-    /// The nodes that may hold a shard's replicas beside those that are to: whoever had them at any change since the last that was done.
-    pub(crate) fn may_still_hold(&self, shard: ShardId) -> impl Iterator<Item = NodeId> {
-        let changes = self.lines.iter().rev().filter(move |line| line.kind == MoveKind::Move && line.shard == shard);
-        changes.take_while(|line| line.state != MoveState::Done).flat_map(|line| line.from.iter().copied())
+    /// Returns the nodes that may still hold replicas of `shard` besides its target nodes: the
+    /// sources of every move since the last completed one.
+    pub(crate) fn possible_holders(&self, shard: ShardId) -> impl Iterator<Item = NodeId> {
+        let changes =
+            self.operations.iter().rev().filter(move |operation| operation.kind == OperationKind::Move && operation.shard == shard);
+        changes.take_while(|operation| operation.state != OperationState::Done).flat_map(|operation| operation.from.iter().copied())
     }
 
-    /// Grows with every line, and stays so when that is forgotten.
-    pub(crate) fn count(&self) -> u64 {
-        self.next
+    /// Returns the number of operations ever started, including evicted ones.
+    pub(crate) fn total_started(&self) -> u64 {
+        self.next_id
     }
 
-    /// The last line of a shard, if it has one.
-    pub(crate) fn last(&self, shard: ShardId) -> Option<u64> {
-        self.lines.iter().rev().find(|line| line.shard == shard).map(|line| line.id)
+    /// Returns the id of the most recent operation on `shard`.
+    pub(crate) fn last_id(&self, shard: ShardId) -> Option<u64> {
+        self.operations.iter().rev().find(|operation| operation.shard == shard).map(|operation| operation.id)
     }
 
-    /// A new line; one of the same kind and shard that is on its way is replaced by it.
-    pub(crate) fn begin(&mut self, mut line: Move) {
-        for other in self.lines.iter_mut().filter(|l| l.kind == line.kind && l.shard == line.shard && l.state == MoveState::Running) {
-            other.state = MoveState::Replaced;
-            other.finished = line.started;
-        }
-        line.id = self.next;
-        self.next += 1;
-        self.lines.push(line);
-        if self.lines.len() > MAX_MOVES
-            && let Some(oldest) = self.lines.iter().position(|line| line.state != MoveState::Running)
+    /// Records a new operation. It supersedes a running operation of the same kind on the same
+    /// shard.
+    pub(crate) fn start(&mut self, mut operation: ShardOperation) {
+        for other in self
+            .operations
+            .iter_mut()
+            .filter(|op| op.kind == operation.kind && op.shard == operation.shard && op.state == OperationState::Running)
         {
-            self.lines.remove(oldest);
+            other.state = OperationState::Replaced;
+            other.finished = operation.started;
+        }
+        operation.id = self.next_id;
+        self.next_id += 1;
+        self.operations.push(operation);
+        if self.operations.len() > MAX_OPERATIONS
+            && let Some(oldest) = self.operations.iter().position(|operation| operation.state != OperationState::Running)
+        {
+            self.operations.remove(oldest);
         }
     }
 
-    /// The one of a shard that is on its way is done.
-    pub(crate) fn end(&mut self, kind: MoveKind, shard: ShardId, at: Timestamp) {
-        for line in self.lines.iter_mut().filter(|l| l.kind == kind && l.shard == shard && l.state == MoveState::Running) {
-            line.state = MoveState::Done;
-            line.finished = Some(at);
+    /// Marks the running operation of the given kind on `shard` as done.
+    pub(crate) fn finish(&mut self, kind: OperationKind, shard: ShardId, at: Timestamp) {
+        for operation in self.operations.iter_mut().filter(|op| op.kind == kind && op.shard == shard && op.state == OperationState::Running)
+        {
+            operation.state = OperationState::Done;
+            operation.finished = Some(at);
         }
     }
 }
@@ -136,49 +149,53 @@ impl Moves {
 mod tests {
     use super::*;
 
-    fn line(shard: u32, at: i64) -> Move {
-        Move {
+    fn operation(shard: u32, at: i64) -> ShardOperation {
+        ShardOperation {
             id: 0,
-            kind: MoveKind::Move,
+            kind: OperationKind::Move,
             shard: ShardId(shard),
             child: None,
             from: vec![NodeId(1)],
             to: vec![NodeId(2)],
-            state: MoveState::Running,
+            state: OperationState::Running,
             started: Some(Timestamp(at)),
             finished: None,
         }
     }
 
     #[test]
-    fn a_line_stays_when_it_is_done_and_the_oldest_of_those_go() {
-        let mut moves = Moves::default();
-        moves.begin(line(7, 0));
-        for shard in 0..MAX_MOVES as u32 + 50 {
-            moves.begin(line(100 + shard, 1));
-            moves.end(MoveKind::Move, ShardId(100 + shard), Timestamp(2));
+    fn oldest_finished_operations_are_evicted_first() {
+        let mut history = OperationHistory::default();
+        history.start(operation(7, 0));
+        for shard in 0..MAX_OPERATIONS as u32 + 50 {
+            history.start(operation(100 + shard, 1));
+            history.finish(OperationKind::Move, ShardId(100 + shard), Timestamp(2));
         }
-        assert_eq!(moves.lines().len(), MAX_MOVES);
-        assert_eq!(moves.running(MoveKind::Move, ShardId(7)).map(|line| line.id), Some(0), "what is on its way stays");
-        assert_eq!(moves.running(MoveKind::Split, ShardId(7)), None);
-        let mut moves = Moves::default();
-        moves.begin(line(7, 0));
-        moves.begin(line(7, 5));
-        let states: Vec<_> = moves.lines().iter().map(|l| (l.state, l.finished)).collect();
-        assert_eq!(states, [(MoveState::Replaced, Some(Timestamp(5))), (MoveState::Running, None)]);
+        assert_eq!(history.operations().len(), MAX_OPERATIONS);
+        assert_eq!(
+            history.running(OperationKind::Move, ShardId(7)).map(|operation| operation.id),
+            Some(0),
+            "running operations are not evicted"
+        );
+        assert_eq!(history.running(OperationKind::Split, ShardId(7)), None);
+        let mut history = OperationHistory::default();
+        history.start(operation(7, 0));
+        history.start(operation(7, 5));
+        let states: Vec<_> = history.operations().iter().map(|op| (op.state, op.finished)).collect();
+        assert_eq!(states, [(OperationState::Replaced, Some(Timestamp(5))), (OperationState::Running, None)]);
     }
 
     #[test]
-    fn whoever_had_a_shard_may_hold_it_until_a_change_is_done() {
-        let moved = |from, to| Move { from: vec![NodeId(from)], to: vec![NodeId(to)], ..line(7, 0) };
-        let hold = |moves: &Moves| moves.may_still_hold(ShardId(7)).collect::<Vec<_>>();
-        let mut moves = Moves::default();
-        moves.begin(moved(1, 2));
-        moves.end(MoveKind::Move, ShardId(7), Timestamp(1));
-        assert_eq!(hold(&moves), []);
-        moves.begin(moved(2, 3));
-        moves.begin(line(8, 0));
-        moves.begin(moved(3, 4));
-        assert_eq!(hold(&moves), [NodeId(3), NodeId(2)]);
+    fn source_nodes_may_hold_a_shard_until_a_move_completes() {
+        let moved = |from, to| ShardOperation { from: vec![NodeId(from)], to: vec![NodeId(to)], ..operation(7, 0) };
+        let holders = |history: &OperationHistory| history.possible_holders(ShardId(7)).collect::<Vec<_>>();
+        let mut history = OperationHistory::default();
+        history.start(moved(1, 2));
+        history.finish(OperationKind::Move, ShardId(7), Timestamp(1));
+        assert_eq!(holders(&history), []);
+        history.start(moved(2, 3));
+        history.start(operation(8, 0));
+        history.start(moved(3, 4));
+        assert_eq!(holders(&history), [NodeId(3), NodeId(2)]);
     }
 }

@@ -1,17 +1,18 @@
-//! This node's part of the cluster: its shards' replicas, the metadata group, and what other crates may ask of them.
+//! The local node's view of the cluster: its shard replicas, the metadata group, and the API for
+//! other crates.
 //!
 //! ```text
-//! DIR/identity            cluster, node, number of starts          identity.rs
-//! DIR/meta/wal/…          the metadata group's log                 storage::wal
-//! DIR/meta/snapshot       its state, saved from time to time       metadata/machine.rs
-//! DIR/shards/N/replica    the replica's number                     identity.rs
-//! DIR/shards/N/wal/…      the shard's log                          storage::wal
-//! DIR/shards/N/data/…     its manifest and Parquet files           storage::shard
+//! DIR/identity            cluster id, node id, incarnation    data_dir::identity
+//! DIR/meta/wal/…          the metadata group's log            storage::wal
+//! DIR/meta/snapshot       periodic snapshot of its state      metadata::state_machine
+//! DIR/shards/N/replica    the replica id                      data_dir::identity
+//! DIR/shards/N/wal/…      the shard's log                     storage::wal
+//! DIR/shards/N/data/…     its manifest and Parquet files      storage::shard
 //! ```
 //!
-//! The groups and the way to peers run on a small runtime of their own, so that they never wait behind a query; what
-//! blocks on the disk runs on threads of its own (`upkeep/`). What is asked here of a shard is asked wherever the shard
-//! is led (`forward/mod.rs`), but for [`Cluster::read`], which reads this node's own replica.
+//! The Raft groups and peer RPC run on a small dedicated runtime, so that they never wait behind a
+//! query. Blocking disk work runs on separate threads (`maintenance`). Shard requests are routed to
+//! the shard's leader (`routing`), except for [`Cluster::read`], which reads the local replica.
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -20,341 +21,387 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
 use model::{Catalog, NodeId, ShardId, Timestamp};
-use storage::{Outcome, View};
+use storage::{ApplyOutcome, ReadView};
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::forward::Forwards;
+use crate::forward::RoutingState;
 use crate::group::{self, GroupId};
-use crate::metadata::Metadata;
-use crate::metadata::command::{Command, Decided};
+use crate::metadata::MetadataClient;
+use crate::metadata::command::{Command, CommandResult};
 use crate::metrics::Metrics;
-use crate::moves::Move;
+use crate::moves::ShardOperation;
 use crate::nodes::{NodeInfo, NodeState};
 use crate::options::ClusterOptions;
-use crate::peer::Peers;
-use crate::read_point::ReadPoint;
-use crate::read_point::stale::Heard;
+use crate::peer::PeerClient;
+use crate::read_point::LinearizableRead;
+use crate::read_point::stale::StalenessTracker;
 use crate::replica::Replica;
-use crate::residents::Residents;
+use crate::residents::ReplicaManager;
 use crate::shard_map::ShardMap;
-use crate::start::{self, Shared};
-use crate::upkeep::Upkeep;
-use crate::upkeep::cutoffs::Cutoffs;
+use crate::start::{self, NodeContext};
+use crate::upkeep::ShardMaintenance;
+use crate::upkeep::cutoffs::RetentionController;
 use crate::{Error, Result};
 
-/// Where the time of day comes from; the real one is made in `alluvium`.
+/// A source of wall-clock time. The binary provides the real one.
 pub type Clock = Arc<dyn Fn() -> Timestamp + Send + Sync>;
 
-/// How long a node that goes away without [`Cluster::shutdown`] waits for its groups' tasks.
+/// Maximum time to wait for Raft tasks when a node is dropped without [`Cluster::shutdown`].
 const ABANDON_TIMEOUT: Duration = Duration::from_secs(5);
-/// Between two looks at how far a starting node's replicas are.
-const LOOK_AGAIN: Duration = Duration::from_millis(10);
-/// How long writes that wait may take once the node stops.
+/// Interval for polling the catch-up progress of replicas at startup.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Maximum time to wait for pending writes during shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// A node that has handed over what it led is handed nothing for so long, unless it is started again before.
-const RESTS_FOR: Duration = Duration::from_secs(60);
+/// Time for which a node stays cordoned after transferring its leaderships, unless it restarts
+/// sooner.
+const CORDON_DURATION: Duration = Duration::from_secs(60);
 
-/// Proof that a write was synced by a majority, committed and applied; only this can become a 204.
+/// Proof that a write is durable on a quorum, committed and applied. Only this value can produce an
+/// HTTP 204.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Applied {
-    pub(crate) outcome: Outcome,
+pub struct ApplyResult {
+    pub(crate) outcome: ApplyOutcome,
 }
 
-impl Applied {
-    /// What became of it.
-    pub fn outcome(&self) -> &Outcome {
+impl ApplyResult {
+    /// Returns the outcome of the write.
+    pub fn outcome(&self) -> &ApplyOutcome {
         &self.outcome
     }
 }
 
-/// This node's part of the cluster.
+/// The local node's handle to the cluster.
 pub struct Cluster {
-    pub(crate) metadata: Arc<Metadata>,
-    pub(crate) residents: Residents,
-    pub(crate) forwards: Forwards,
-    /// `None`: a node that is alone.
-    pub(crate) peers: Option<Arc<Peers>>,
-    pub(crate) cutoffs: Arc<Cutoffs>,
+    pub(crate) metadata: Arc<MetadataClient>,
+    pub(crate) replica_manager: ReplicaManager,
+    pub(crate) routing: RoutingState,
+    /// `None` on a standalone node.
+    pub(crate) peers: Option<Arc<PeerClient>>,
+    pub(crate) retention: Arc<RetentionController>,
     pub(crate) metrics: Metrics,
     pub(crate) max_waiting_bytes: usize,
-    pub(crate) shared: Arc<Shared>,
-    /// When it last handed over what it led.
-    pub(crate) handed_over: parking_lot::Mutex<Option<Instant>>,
+    pub(crate) context: Arc<NodeContext>,
+    /// The time at which this node last transferred its leaderships.
+    pub(crate) leadership_transferred_at: parking_lot::Mutex<Option<Instant>>,
     pub(crate) runtime: parking_lot::Mutex<Option<Runtime>>,
 }
 
 impl Cluster {
-    /// Opens or founds the node's groups and replays their logs; ready when it returns.
+    /// Opens or bootstraps the node's groups and replays their logs. The node is ready when the
+    /// future completes.
     pub fn start(options: ClusterOptions) -> BoxFuture<'static, Result<Arc<Cluster>>> {
-        // Boxed, and no `async fn`: one of these is compiled anew by each crate that awaits it, here with all of openraft.
+        // Return a boxed future: an `async fn` would be compiled again, with all of openraft, in
+        // every crate that awaits it.
         Box::pin(start::start(options))
     }
 
-    /// Runs something beside the groups: never anything that blocks.
+    /// Spawns a task on the Raft runtime. The task must not block.
     pub(crate) fn spawn<T: Send + 'static>(&self, task: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
-        self.shared.runtime.spawn(task)
+        self.context.runtime.spawn(task)
     }
 
-    /// The runtime of the groups, where the port of peers is served: heartbeats come in there.
-    pub fn handle(&self) -> &tokio::runtime::Handle {
-        &self.shared.runtime
+    /// Returns the Raft runtime. The peer port must be served on it, because heartbeats arrive
+    /// there.
+    pub fn runtime_handle(&self) -> &tokio::runtime::Handle {
+        &self.context.runtime
     }
 
-    /// This node's number.
+    /// Returns this node's id.
     pub fn node_id(&self) -> NodeId {
-        self.shared.me.id
+        self.context.local_node.id
     }
 
-    /// This node, as it has told the cluster.
+    /// Returns the record with which this node registered.
     pub fn this_node(&self) -> &NodeInfo {
-        &self.shared.me
+        &self.context.local_node
     }
 
-    /// The cluster's number.
+    /// Returns the cluster id.
     pub fn cluster_id(&self) -> u128 {
-        self.shared.cluster
+        self.context.cluster_id
     }
 
-    /// The way to the other nodes; `None` for a node that is alone.
-    pub fn peers(&self) -> Option<&Arc<Peers>> {
+    /// Returns the peer RPC client, or `None` on a standalone node.
+    pub fn peers(&self) -> Option<&Arc<PeerClient>> {
         self.peers.as_ref()
     }
 
-    /// All nodes, those that are gone included, as this node knows them.
+    /// Returns all nodes in the local metadata, including dead ones.
     pub fn nodes(&self) -> Vec<NodeInfo> {
         self.metadata.state().nodes.values().cloned().collect()
     }
 
-    /// A node, as this one knows it.
+    /// Returns a node's record from the local metadata.
     pub fn node(&self, node: NodeId) -> Option<NodeInfo> {
         self.metadata.state().nodes.get(&node).cloned()
     }
 
-    /// Whether a node answers, within a second.
+    /// Returns whether a node responds within one second.
     pub async fn is_alive(&self, node: NodeId) -> bool {
-        self.in_reach(node).await
+        self.is_reachable(node).await
     }
 
-    /// Where a shard's replicas should be; the first should lead.
+    /// Returns the nodes that should hold a shard's replicas. The first is the preferred leader.
     pub fn replicas(&self, shard: ShardId) -> Vec<NodeId> {
         self.metadata.state().placements.get(&shard).map(|placement| placement.replicas.clone()).unwrap_or_default()
     }
 
-    /// Returns when this node knows every database, table and column that was decided before the call.
+    /// Waits until the local metadata reflects every change committed before the call.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::NoMetadataLeader`] if the metadata leader cannot be reached in time.
     pub async fn refresh(&self) -> Result<()> {
         self.metadata.refresh().await
     }
 
-    /// The nodes that the metadata group may need for a majority, as its leader says.
+    /// Returns the nodes that the metadata group may need for a quorum, according to its leader.
     pub async fn metadata_voters(&self) -> Result<BTreeSet<NodeId>> {
         self.metadata.voters().await
     }
 
-    /// Says whether shards may be placed on a node; a draining one gives away those that it has.
+    /// Sets whether shards may be placed on a node. A draining node's replicas are moved to other
+    /// nodes.
     pub async fn set_node_state(&self, node: NodeId, state: NodeState) -> Result<()> {
-        match self.metadata.decide(Command::SetNodeState { node, state, beside: None }).await? {
-            Decided::Outdated => Err(Error::Outdated { what: format!("node {node} is not known") }),
-            other => other.expect_done("", None),
+        match self.metadata.propose(Command::SetNodeState { node, state, expected_draining: None }).await? {
+            CommandResult::PreconditionFailed => Err(Error::PreconditionFailed { detail: format!("node {node} is unknown") }),
+            other => other.into_result("", None),
         }
     }
 
-    /// The nodes that give their shards away.
-    pub fn draining(&self) -> Vec<NodeId> {
+    /// Returns the nodes that are being drained.
+    pub fn draining_nodes(&self) -> Vec<NodeId> {
         self.metadata.state().draining().collect()
     }
 
-    /// Has a node give its shards away, if no others do than those `beside` it: whoever found that enough are left has counted on all the rest.
-    pub async fn drain(&self, node: NodeId, beside: Vec<NodeId>) -> Result<()> {
-        match self.metadata.decide(Command::SetNodeState { node, state: NodeState::Draining, beside: Some(beside) }).await? {
-            Decided::Outdated => Err(Error::Outdated { what: format!("another node drains by now, or node {node} is not known") }),
-            other => other.expect_done("", None),
+    /// Starts draining a node.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::PreconditionFailed`] if the node is unknown, or if another node outside
+    /// `expected_draining` is draining. The caller's check that enough nodes remain would then be
+    /// invalid.
+    pub async fn drain_node(&self, node: NodeId, expected_draining: Vec<NodeId>) -> Result<()> {
+        match self
+            .metadata
+            .propose(Command::SetNodeState { node, state: NodeState::Draining, expected_draining: Some(expected_draining) })
+            .await?
+        {
+            CommandResult::PreconditionFailed => {
+                Err(Error::PreconditionFailed { detail: format!("another node has started draining, or node {node} is unknown") })
+            }
+            other => other.into_result("", None),
         }
     }
 
-    /// Says where a shard's replicas should be, if they should still be where the asker thought. Returns once that is
-    /// decided; the replicas then move by themselves.
-    pub async fn place(&self, shard: ShardId, were: Vec<NodeId>, replicas: Vec<NodeId>) -> Result<()> {
-        let asked = Some((self.shared.options.clock)());
-        match self.metadata.decide(Command::Place { shard, were, replicas, asked }).await? {
-            Decided::Outdated => Err(Error::Outdated { what: format!("the replicas of shard {shard} have other places") }),
-            other => other.expect_done("", None),
+    /// Sets a shard's placement to `replicas`. Returns once the change is committed; the replicas
+    /// then move in the background.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::PreconditionFailed`] if the current placement differs from `expected`.
+    pub async fn set_placement(&self, shard: ShardId, expected: Vec<NodeId>, replicas: Vec<NodeId>) -> Result<()> {
+        let requested_at = Some((self.context.options.clock)());
+        match self.metadata.propose(Command::SetPlacement { shard, expected, replicas, requested_at }).await? {
+            CommandResult::PreconditionFailed => {
+                Err(Error::PreconditionFailed { detail: format!("the placement of shard {shard} is not the expected one") })
+            }
+            other => other.into_result("", None),
         }
     }
 
-    /// What is and was on its way: replicas to other places, shards to be split.
-    pub fn moves(&self) -> Vec<Move> {
-        self.metadata.state().moves.lines().to_vec()
+    /// Returns the running and completed replica moves and shard splits.
+    pub fn operations(&self) -> Vec<ShardOperation> {
+        self.metadata.state().operations.operations().to_vec()
     }
 
-    /// The databases, tables and columns as this node knows them now; cheap.
+    /// Returns the current local catalog of databases, tables and columns. Cheap to call.
     pub fn catalog(&self) -> Arc<Catalog> {
         self.metadata.state().catalog.clone()
     }
 
-    /// The shard map as this node knows it now; cheap.
+    /// Returns the current local shard map. Cheap to call.
     pub fn shard_map(&self) -> Arc<ShardMap> {
-        self.metadata.state().shards.clone().expect("a node starts only with a founded cluster")
+        self.metadata.state().shards.clone().expect("a node only starts in a bootstrapped cluster")
     }
 
-    /// What an operator watches.
+    /// Returns the metrics of this crate.
     pub fn metrics(&self) -> &Metrics {
         &self.metrics
     }
 
-    /// All shards, wherever they are.
+    /// Returns all shards of the cluster.
     pub fn shards(&self) -> Vec<ShardId> {
         self.shard_map().ranges.iter().map(|range| range.shard).collect()
     }
 
-    /// All shards but those of which this node knows that they have stopped here and are nowhere else.
-    pub(crate) fn shards_that_run(&self) -> Vec<ShardId> {
-        let stopped = |shard: &ShardId| {
+    /// Returns all shards, except on a standalone node those whose replica has stopped.
+    pub(crate) fn running_shards(&self) -> Vec<ShardId> {
+        let is_stopped = |shard: &ShardId| {
             self.peers.is_none()
-                && self.residents.get(*shard).is_some_and(|slot| match &slot.served {
-                    Ok(served) => served.replica.stopped().is_some(),
+                && self.replica_manager.get(*shard).is_some_and(|slot| match &slot.state {
+                    Ok(running) => running.replica.stop_reason().is_some(),
                     Err(_) => true,
                 })
         };
-        self.shards().into_iter().filter(|shard| !stopped(shard)).collect()
+        self.shards().into_iter().filter(|shard| !is_stopped(shard)).collect()
     }
 
-    /// A view of a shard that holds every write acknowledged before the call (docs/rules.md#9), of this node's own
-    /// replica; [`Error::NotHere`] where another leads the shard, naming it if this node knows who.
-    pub async fn read(&self, shard: ShardId) -> Result<View> {
-        self.read_point(shard).await?.confirmed().await
+    /// Returns a view of the local replica that contains every write acknowledged before the call
+    /// (docs/rules.md#9).
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::NotLeader`], with the leader if it is known, when this node does not lead
+    /// the shard.
+    pub async fn read(&self, shard: ShardId) -> Result<ReadView> {
+        self.linearizable_read(shard).await?.into_confirmed_view().await
     }
 
-    /// [`read`](Cluster::read) that does not wait until it is known that this node still leads the shard.
-    pub async fn read_point(&self, shard: ShardId) -> Result<ReadPoint> {
-        match self.residents.served(shard) {
-            Ok(slot) => slot.replica()?.read_point().await,
-            Err(_) => Err(Error::NotHere { shard, leader: self.leader(shard) }),
+    /// Like [`read`](Cluster::read), but returns before leadership is confirmed. The caller must
+    /// call [`LinearizableRead::confirm`] before it exposes any result.
+    pub async fn linearizable_read(&self, shard: ShardId) -> Result<LinearizableRead> {
+        match self.replica_manager.require(shard) {
+            Ok(slot) => slot.replica()?.linearizable_read().await,
+            Err(_) => Err(Error::NotLeader { shard, leader: self.leader(shard) }),
         }
     }
 
-    /// A view of this node's own replica as it is, and how old it may be: of the leader's, since a majority last
-    /// knew it as such; `None` where it has
-    /// not heard from a leader yet.
-    pub fn read_stale(&self, shard: ShardId) -> Result<(View, Option<Duration>)> {
-        let slot = self.residents.served(shard)?;
+    /// Returns the current view of the local replica and an upper bound on its staleness.
+    ///
+    /// On the leader, staleness is the time since a quorum last acknowledged it. It is `None` if
+    /// the replica has not yet caught up with any heartbeat.
+    pub fn read_stale(&self, shard: ShardId) -> Result<(ReadView, Option<Duration>)> {
+        let slot = self.replica_manager.require(shard)?;
         let replica = slot.replica()?;
-        replica.refuse_if_stopped()?;
+        replica.ensure_running()?;
         let view = replica.view();
-        if let Some(age) = replica.age_as_leader() {
+        if let Some(age) = replica.leader_staleness() {
             return Ok((view, Some(age)));
         }
-        let age = self.heard(shard).and_then(|heard| heard.age(view.applied().map(|index| index.0)));
+        let age = self.staleness_tracker(shard).and_then(|tracker| tracker.age(view.applied().map(|index| index.0)));
         Ok((view, age))
     }
 
-    /// What leaders have told this node's replica of a shard.
-    fn heard(&self, shard: ShardId) -> Option<Arc<Heard>> {
-        self.shared.switchboard.as_ref()?.group(GroupId::Shard(shard)).map(|member| member.heard)
+    /// Returns the staleness tracker of the local replica of a shard.
+    fn staleness_tracker(&self, shard: ShardId) -> Option<Arc<StalenessTracker>> {
+        self.context.peer_handlers.as_ref()?.group(GroupId::Shard(shard)).map(|member| member.staleness)
     }
 
     fn has_caught_up(&self, replica: &Replica) -> bool {
         let applied = replica.store().stats().applied.map(|index| index.0);
-        replica.age_as_leader().is_some() || self.heard(replica.shard()).is_some_and(|heard| heard.has_caught_up(applied))
+        replica.leader_staleness().is_some()
+            || self.staleness_tracker(replica.shard()).is_some_and(|tracker| tracker.has_caught_up(applied))
     }
 
-    /// Returns, with the reason, when the process must stop because its log could not be synced, or its disk hangs; pends for ever otherwise.
-    pub async fn stopped(&self) -> String {
-        self.shared.health.wait_stopped().await
+    /// Waits for a fatal error, such as a failed log sync or a hung disk, and returns its
+    /// description. The process must then exit. Never completes on a healthy node.
+    pub async fn wait_for_fatal_error(&self) -> String {
+        self.context.health.wait_stopped().await
     }
 
-    /// Returns when each of this node's replicas leads, or has heard from a leader since it was opened and has what that one had
-    /// committed then; or when none of them gets any further for so long. Whom a saved vote names as the leader may be gone.
-    pub(crate) async fn wait_for_leaders(&self, patience: Duration) {
-        let (mut had, mut since) = (Vec::new(), Instant::now());
+    /// Waits until every local replica is the leader or has applied the commit index of the first
+    /// heartbeat that it received since opening. A persisted vote is not enough, since it may name
+    /// a dead leader.
+    ///
+    /// Also returns when no replica has made progress for `timeout`.
+    pub(crate) async fn wait_for_leaders(&self, timeout: Duration) {
+        let (mut last_progress, mut since) = (Vec::new(), Instant::now());
         loop {
-            let mut behind = self.residents.running();
+            let mut behind = self.replica_manager.running();
             behind.retain(|replica| !self.has_caught_up(replica));
             if behind.is_empty() {
                 return;
             }
-            let has: Vec<_> =
-                behind.iter().map(|replica| (replica.shard(), replica.store().stats().applied, replica.has().received)).collect();
-            if has != had {
-                (had, since) = (has, Instant::now());
-            } else if since.elapsed() >= patience {
+            let progress: Vec<_> = behind
+                .iter()
+                .map(|replica| (replica.shard(), replica.store().stats().applied, replica.catch_up_progress().received_bytes))
+                .collect();
+            if progress != last_progress {
+                (last_progress, since) = (progress, Instant::now());
+            } else if since.elapsed() >= timeout {
                 let groups: Vec<&str> = behind.iter().map(|replica| replica.name()).collect();
-                tracing::warn!(groups = groups.join(", "), "nobody leads them yet, or this node does not get what they have");
+                tracing::warn!(groups = groups.join(", "), "groups have no leader yet, or the local replicas are not catching up");
                 return;
             }
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Hands the groups that this node leads to others, where another can lead; for a node that is about to stop. They
-    /// hand nothing back for a while.
-    pub async fn hand_over(&self) {
+    /// Transfers the leadership of all groups to other nodes where possible, in preparation for
+    /// shutdown. The node is cordoned for a while, so that leadership does not move back.
+    pub async fn transfer_leadership(&self) {
         if self.peers.is_none() {
             return;
         }
-        *self.handed_over.lock() = Some(Instant::now());
-        if self.leads().is_empty() {
+        *self.leadership_transferred_at.lock() = Some(Instant::now());
+        if self.led_groups().is_empty() {
             return;
         }
-        let may_lead: BTreeSet<u64> = self.who_may_lead().await.into_iter().map(|node| node.0).collect();
-        let shards = self.residents.running().into_iter().map(|replica| {
-            let may_lead = &may_lead;
-            async move { group::hand_over(replica.raft(), may_lead).await }
+        let candidates: BTreeSet<u64> = self.eligible_leaders().await.into_iter().map(|node| node.0).collect();
+        let shards = self.replica_manager.running().into_iter().map(|replica| {
+            let candidates = &candidates;
+            async move { group::transfer_leadership(replica.raft(), candidates).await }
         });
         let metadata = async {
-            if let Some(own) = self.metadata.own() {
-                group::hand_over(&own.raft, &may_lead).await;
+            if let Some(local) = self.metadata.local_replica() {
+                group::transfer_leadership(&local.raft, &candidates).await;
             }
         };
         futures::future::join(join_all(shards), metadata).await;
     }
 
-    /// Whether this node is to lead nothing and to get no replicas: it has handed over what it led and is about to stop, or its disk is
-    /// nearly full or hangs.
-    pub(crate) fn rests(&self) -> bool {
-        self.handed_over.lock().is_some_and(|at| at.elapsed() < RESTS_FOR)
-            || !self.shared.room.is_ample()
-            || self.shared.room.refuses()
-            || self.shared.watchdog.hangs()
+    /// Returns whether this node should receive neither leaderships nor replicas: it is about to
+    /// shut down, or its disk is nearly full, failing or hung.
+    pub(crate) fn is_cordoned(&self) -> bool {
+        self.leadership_transferred_at.lock().is_some_and(|at| at.elapsed() < CORDON_DURATION)
+            || !self.context.disk_space.has_ample_space()
+            || self.context.disk_space.is_unreliable()
+            || self.context.watchdog.is_stalled()
     }
 
-    /// Whether what it leads is better led by any other.
-    pub(crate) fn gives_way(&self) -> bool {
-        self.cannot_vote() || self.shared.room.check().is_err() || self.shared.room.refuses()
+    /// Returns whether this node should transfer its leaderships to any other node.
+    pub(crate) fn should_step_down(&self) -> bool {
+        self.cannot_vote() || self.context.disk_space.ensure_reserve().is_err() || self.context.disk_space.is_unreliable()
     }
 
-    /// Whether nobody reaches it, though it may reach its followers, or its disk hangs.
+    /// Returns whether this node cannot act as a voter: its disk hangs, or no peer can connect to
+    /// it, even though its outbound connections may work.
     pub(crate) fn cannot_vote(&self) -> bool {
-        self.shared.options.peers.as_ref().is_some_and(|with| with.door.is_out_of_reach()) || self.shared.watchdog.hangs()
+        self.context.options.peers.as_ref().is_some_and(|options| options.server.is_unreachable()) || self.context.watchdog.is_stalled()
     }
 
-    /// The groups that this node leads, as messages call them.
-    pub fn leads(&self) -> Vec<String> {
-        let shards = self.residents.running().into_iter().filter(|replica| replica.raft().is_leader());
-        let metadata = self.metadata.leads().then(|| GroupId::Metadata.name());
+    /// Returns the names of the groups that this node leads.
+    pub fn led_groups(&self) -> Vec<String> {
+        let shards = self.replica_manager.running().into_iter().filter(|replica| replica.raft().is_leader());
+        let metadata = self.metadata.is_leader().then(|| GroupId::Metadata.name());
         shards.map(|replica| replica.name().to_owned()).chain(metadata).collect()
     }
 
-    /// Takes no more writes, finishes those that wait, flushes nothing, stops the groups.
+    /// Shuts down gracefully: rejects new writes, completes pending ones and stops all groups. Does
+    /// not flush memtables.
     pub async fn shutdown(&self) {
-        self.hand_over().await;
-        let draining = join_all(self.residents.running().into_iter().map(|replica| async move { replica.drain().await }));
-        if tokio::time::timeout(DRAIN_TIMEOUT, draining).await.is_err() {
-            // A leader that was cut off from the others cannot settle what it was given; its writers learn that below.
-            tracing::warn!("some writes were not settled in time; their outcome is unknown");
+        self.transfer_leadership().await;
+        let drained = join_all(self.replica_manager.running().into_iter().map(|replica| async move { replica.drain().await }));
+        if tokio::time::timeout(DRAIN_TIMEOUT, drained).await.is_err() {
+            // A partitioned leader cannot complete its pending writes. Their callers are notified
+            // below.
+            tracing::warn!("timed out draining writes; their outcome is unknown");
         }
-        // The threads may be writing a file: waiting for them must not hold up the caller's runtime. It is taken out only at the
-        // end: whoever loses patience before leaves it to `drop`.
+        // The maintenance threads may be writing a file, so join them without blocking the caller's
+        // runtime. The Raft runtime is taken only at the end, so that `drop` still cleans up if
+        // this future is cancelled.
         let Some(runtime) = self.runtime.lock().as_ref().map(|runtime| runtime.handle().clone()) else { return };
-        let upkeep = self.all_upkeep();
-        if runtime.spawn_blocking(move || Upkeep::stop(&upkeep)).await.is_err() {
-            tracing::error!("the upkeep threads did not stop cleanly");
+        let maintenance = self.maintenance_handles();
+        if runtime.spawn_blocking(move || ShardMaintenance::stop(&maintenance)).await.is_err() {
+            tracing::error!("maintenance threads did not shut down cleanly");
         }
-        for slot in self.residents.all() {
-            let Ok(served) = &slot.served else { continue };
-            served.replica.shut_down().await;
-            served.replica.log().mark();
+        for slot in self.replica_manager.all() {
+            let Ok(running) = &slot.state else { continue };
+            running.replica.shut_down().await;
+            running.replica.log().write_end_marker();
         }
         self.metadata.shutdown().await;
         if let Some(runtime) = self.runtime.lock().take() {
@@ -362,19 +409,22 @@ impl Cluster {
         }
     }
 
-    /// Without [`shutdown`](Cluster::shutdown) this is a crash as far as anyone can see: what waits has no answer. The
-    /// threads are still ended, so that the data directory can be opened again in this process. To drop the node does the
-    /// same, but only once none of its own tasks is at work with it.
+    /// Stops the node as if it had crashed: pending requests get no response.
+    ///
+    /// Unlike in a real crash, the threads are joined, so that this process can reopen the data
+    /// directory. Dropping the node has the same effect, but only once none of its tasks holds a
+    /// reference to it.
     pub fn abandon(&self) {
         let Some(runtime) = self.runtime.lock().take() else { return };
-        let upkeep = self.all_upkeep();
-        // On a thread of its own: this may be a task of another runtime, where waiting like this is not allowed.
-        let ended = std::thread::spawn(move || {
-            Upkeep::stop(&upkeep);
+        let maintenance = self.maintenance_handles();
+        // Use a separate thread, because the caller may be a task of another runtime, where
+        // blocking is not allowed.
+        let stopper = std::thread::spawn(move || {
+            ShardMaintenance::stop(&maintenance);
             runtime.shutdown_timeout(ABANDON_TIMEOUT);
         });
-        if ended.join().is_err() {
-            tracing::error!("the groups did not end cleanly");
+        if stopper.join().is_err() {
+            tracing::error!("Raft groups did not shut down cleanly");
         }
     }
 }

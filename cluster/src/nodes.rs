@@ -1,4 +1,4 @@
-//! Nodes as the cluster knows them: what each may be asked to do, and where.
+//! Node records in the cluster metadata: roles, addresses and state.
 
 use std::fmt;
 use std::str::FromStr;
@@ -6,28 +6,28 @@ use std::str::FromStr;
 use model::{NodeId, Timestamp};
 use serde::{Deserialize, Serialize};
 
-/// What a node can be asked to do (`--roles`).
+/// The roles of a node (`--roles`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub struct Roles {
-    /// It takes writes.
+    /// Accepts writes.
     pub ingest: bool,
-    /// It keeps replicas of shards.
+    /// Stores shard replicas.
     pub storage: bool,
-    /// It answers SQL.
+    /// Serves SQL queries.
     pub query: bool,
 }
 
 impl Roles {
-    /// Every role in one process.
+    /// All roles in one process.
     pub const ALL: Roles = Roles { ingest: true, storage: true, query: true };
 }
 
 impl fmt::Display for Roles {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let names = [(self.ingest, "ingest"), (self.storage, "storage"), (self.query, "query")];
-        let named: Vec<&str> = names.iter().filter(|(has, _)| *has).map(|(_, name)| *name).collect();
-        f.write_str(&named.join(","))
+        let enabled: Vec<&str> = names.iter().filter(|(has, _)| *has).map(|(_, name)| *name).collect();
+        f.write_str(&enabled.join(","))
     }
 }
 
@@ -41,7 +41,7 @@ impl FromStr for Roles {
                 "ingest" => roles.ingest = true,
                 "storage" => roles.storage = true,
                 "query" => roles.query = true,
-                other => return Err(format!("\"{other}\" is no role; write it like ingest,storage,query")),
+                other => return Err(format!("unknown role \"{other}\": use a comma-separated list of ingest, storage and query")),
             }
         }
         Ok(roles)
@@ -62,16 +62,17 @@ impl TryFrom<String> for Roles {
     }
 }
 
-/// Whether shards may be placed on a node.
+/// The state of a node, which determines whether shards may be placed on it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum NodeState {
-    /// It takes part.
+    /// The node is in service.
     #[default]
     Active,
-    /// Its shards are moving away and none comes (`cluster drain`).
+    /// The node's replicas are being moved away, and it receives no new ones (`cluster drain`).
     Draining,
-    /// It was out of reach for too long, and its replicas are made anew elsewhere; or it was given up.
+    /// The node was unreachable for too long and its replicas are being rebuilt elsewhere, or it
+    /// was removed.
     Gone,
 }
 
@@ -85,38 +86,40 @@ impl fmt::Display for NodeState {
     }
 }
 
-/// One node as the metadata group knows it.
+/// A node's record in the cluster metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeInfo {
-    /// Its number, drawn when its disk was empty: the same name on another disk is another node (docs/rules.md#13).
+    /// The node id, generated when its disk was empty. The same name on a different disk is a
+    /// different node (docs/rules.md#13).
     pub id: NodeId,
-    /// Its name (`--node-id`).
+    /// The node name (`--node-id`).
     pub name: String,
-    /// What it can be asked to do.
+    /// The node's roles.
     pub roles: Roles,
-    /// Where it speaks HTTP, as others reach it.
+    /// The advertised HTTP address.
     pub http: String,
-    /// Where it speaks to peers; empty for a node that is alone.
+    /// The advertised peer RPC address; empty for a standalone node.
     pub rpc: String,
-    /// How often it was started.
+    /// The number of times the node has started.
     pub incarnation: u64,
-    /// When it was started last, by its own clock; an older program does not say.
+    /// The time of the last start, by the node's own clock. Older versions omit it.
     #[serde(default)]
     pub started: Option<Timestamp>,
-    /// Its program's version.
+    /// The version of the node's binary.
     pub version: String,
-    /// Whether shards may be placed on it.
+    /// Whether shards may be placed on the node.
     #[serde(default)]
     pub state: NodeState,
-    /// Whether it is gone for ever: an operator said so, or another node took its name. No group hears it any more.
+    /// Whether the node was permanently removed, by an operator or because another node took its
+    /// name. All groups reject its messages.
     #[serde(default)]
-    pub given_up: bool,
+    pub is_removed: bool,
 }
 
 #[cfg(test)]
 impl NodeInfo {
-    /// An active node with all roles, named by its number.
-    pub(crate) fn numbered(id: u64) -> NodeInfo {
+    /// Creates an active node with all roles, named after its id.
+    pub(crate) fn for_test(id: u64) -> NodeInfo {
         NodeInfo {
             id: NodeId(id),
             name: format!("n{id}"),
@@ -127,7 +130,7 @@ impl NodeInfo {
             started: None,
             version: String::new(),
             state: NodeState::Active,
-            given_up: false,
+            is_removed: false,
         }
     }
 }
@@ -137,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn roles_are_written_as_they_are_given() {
+    fn roles_round_trip_through_strings() {
         for text in ["ingest,storage,query", "storage", "ingest,query"] {
             assert_eq!(text.parse::<Roles>().unwrap().to_string(), text);
         }

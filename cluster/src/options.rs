@@ -1,16 +1,16 @@
-//! How a node takes part in the cluster: what whoever starts it decides.
+//! Configuration of a node's participation in the cluster.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use storage::disk::{Disk, RealDisk};
+use storage::disk::{FileSystem, LocalFileSystem};
 
 use crate::node::Clock;
 use crate::nodes::Roles;
-use crate::peer::PeerDoor;
+use crate::peer::PeerServer;
 
-/// How this node takes part.
+/// Options for starting a [`Cluster`](crate::Cluster) node.
 #[derive(Clone)]
 pub struct ClusterOptions {
     /// This node's name, unique in the cluster (`--node-id`).
@@ -18,70 +18,74 @@ pub struct ClusterOptions {
     /// The data directory (locked by the caller).
     pub data_dir: PathBuf,
     /// The file system.
-    pub disk: Arc<dyn Disk>,
-    /// Shards of a new data directory; an existing one keeps its own.
+    pub fs: Arc<dyn FileSystem>,
+    /// Number of shards in a new cluster. Ignored for an existing data directory.
     pub shards: u32,
-    /// The time of day.
+    /// The source of wall-clock time.
     pub clock: Clock,
-    /// Seed of the numbers that this node draws: its cluster's, its replicas'.
+    /// Seed for the ids that this node generates, such as cluster and replica ids.
     pub seed: u64,
-    /// Memtable bytes of one shard at which it is sealed and flushed.
+    /// Memtable size in bytes at which a shard seals and flushes it.
     pub flush_bytes: usize,
-    /// Bytes of the memtables of all replicas here: where a share of that is too small for `flush_bytes`, they are sealed sooner.
+    /// Memory budget in bytes for the memtables of all local replicas. If a replica's share is too
+    /// small for `flush_bytes`, it seals earlier.
     pub memtable_bytes: u64,
-    /// Bytes of last rows kept at hand per shard.
-    pub last_rows_bytes: usize,
-    /// Bytes of writes that may wait for one shard.
+    /// Size of the last-value cache per shard, in bytes.
+    pub last_cache_bytes: usize,
+    /// Maximum bytes of pending writes per shard.
     pub max_waiting_bytes: usize,
-    /// How it finds and speaks to others; `None`: it is alone.
+    /// Peer discovery and RPC options; `None` for a standalone node.
     pub peers: Option<PeerOptions>,
 }
 
 impl ClusterOptions {
-    /// A node that is alone with one shard on the real disk, and whose memtables are bounded by `flush_bytes` only.
-    pub fn alone(node: &str, data_dir: PathBuf, clock: Clock, seed: u64) -> ClusterOptions {
+    /// Returns options for a standalone node with one shard on the local file system, whose
+    /// memtables are limited only by `flush_bytes`.
+    pub fn standalone(node: &str, data_dir: PathBuf, clock: Clock, seed: u64) -> ClusterOptions {
         ClusterOptions {
             node: node.to_owned(),
             data_dir,
-            disk: Arc::new(RealDisk),
+            fs: Arc::new(LocalFileSystem),
             shards: 1,
             clock,
             seed,
             flush_bytes: 64 << 20,
             memtable_bytes: u64::MAX,
-            last_rows_bytes: 1 << 20,
+            last_cache_bytes: 1 << 20,
             max_waiting_bytes: 64 << 20,
             peers: None,
         }
     }
 }
 
-/// How a node finds and speaks to others.
+/// Options for peer discovery and RPC.
 #[derive(Clone, Debug)]
 pub struct PeerOptions {
-    /// What it can be asked to do.
+    /// The node's roles.
     pub roles: Roles,
-    /// Where it speaks HTTP, as others reach it: `HOST:PORT`.
+    /// The advertised HTTP address, as `HOST:PORT`.
     pub http: String,
-    /// Where it speaks to peers, as others reach it: `HOST:PORT`.
+    /// The advertised peer RPC address, as `HOST:PORT`.
     pub rpc: String,
-    /// Addresses to ask for the cluster.
+    /// Seed addresses for discovering the cluster.
     pub join: Vec<String>,
-    /// Found a cluster once so many storage nodes have found each other.
+    /// Bootstrap a new cluster once this many storage nodes have discovered each other.
     pub bootstrap_expect: Option<u32>,
-    /// Replicas that a shard of a new cluster should have.
+    /// The replication factor of a new cluster.
     pub replicas: Option<u32>,
-    /// A node out of reach for so long is taken to be gone: see [`GONE_AFTER`].
-    pub gone_after: Duration,
-    /// Bytes of a shard's log that are kept at least for a replica that lacks them: see [`KEPT_LOG_BYTES`].
-    pub kept_log_bytes: u64,
-    /// What answers peers; the program hands requests in from the moment that it is made.
-    pub door: Arc<PeerDoor>,
+    /// Time after which an unreachable node is considered dead; see [`DEFAULT_DEAD_NODE_TIMEOUT`].
+    pub dead_node_timeout: Duration,
+    /// Minimum bytes of a shard's log retained for lagging replicas; see
+    /// [`DEFAULT_RETAINED_LOG_BYTES`].
+    pub retained_log_bytes: u64,
+    /// The peer RPC server. The binary passes requests to it from the moment it is created.
+    pub server: Arc<PeerServer>,
 }
 
-/// A node out of reach for so long is taken to be gone: its replicas are made anew elsewhere, and without any it is
-/// forgotten.
-pub const GONE_AFTER: Duration = Duration::from_secs(600);
-/// A shard's log is not let go of for its length alone before it has so many bytes: a replica that lacks some of it is spared the
-/// files. It is let go of by whole segments, and its newest stays.
-pub const KEPT_LOG_BYTES: u64 = 256 << 20;
+/// Default time after which an unreachable node is considered dead. Its replicas are rebuilt
+/// elsewhere, and a node without replicas is deleted from the metadata.
+pub const DEFAULT_DEAD_NODE_TIMEOUT: Duration = Duration::from_secs(600);
+/// Default size that a shard's log must reach before it is purged because of its length alone. This
+/// lets a lagging replica catch up from the log instead of fetching files. Only entire segments are
+/// purged, and never the latest.
+pub const DEFAULT_RETAINED_LOG_BYTES: u64 = 256 << 20;

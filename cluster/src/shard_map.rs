@@ -1,4 +1,4 @@
-//! Device to shard: ranges of the routing hash, numbered by epoch.
+//! The shard map: assigns ranges of the routing hash to shards, versioned by epoch.
 
 use model::{Epoch, ShardId};
 use serde::{Deserialize, Serialize};
@@ -10,25 +10,25 @@ pub struct ShardRange {
     pub shard: ShardId,
     /// First hash.
     pub start: u64,
-    /// Last hash, inclusive (the whole range ends at `u64::MAX`).
+    /// Last hash, inclusive. The final range ends at `u64::MAX`.
     pub last: u64,
-    /// Grows when the range changes; checked when a write is applied.
+    /// Incremented when the range changes, and checked when a write is applied.
     pub version: Epoch,
 }
 
-/// All shards' ranges: sorted, without gap or overlap.
+/// The ranges of all shards: sorted, without gaps or overlaps.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardMap {
-    /// Grows with each change.
+    /// Incremented on every change.
     pub epoch: Epoch,
-    /// The ranges, by start.
+    /// The ranges, sorted by start.
     pub ranges: Vec<ShardRange>,
 }
 
 impl ShardMap {
-    /// `n` equal ranges.
+    /// Creates a map of `n` equal ranges.
     pub fn even(n: u32) -> ShardMap {
-        assert!(n > 0, "a shard map has shards");
+        assert!(n > 0, "a shard map needs at least one shard");
         let width = (u128::from(u64::MAX) + 1) / u128::from(n);
         let ranges = (0..n)
             .map(|i| ShardRange {
@@ -41,30 +41,31 @@ impl ShardMap {
         ShardMap { epoch: Epoch(1), ranges }
     }
 
-    /// A shard's range.
+    /// Returns a shard's range.
     pub fn range_of_shard(&self, shard: ShardId) -> Option<&ShardRange> {
         self.ranges.iter().find(|range| range.shard == shard)
     }
 
-    /// The upper part of a shard's range, from `at` on, becomes another shard's; both parts have the next version.
+    /// Moves the upper part of a shard's range, starting at `at`, to `child`. Both halves get the
+    /// next version.
     pub(crate) fn split(&mut self, shard: ShardId, child: ShardId, at: u64) {
-        let place = self.ranges.iter().position(|range| range.shard == shard).expect("a shard of the map is split");
-        let lower = &mut self.ranges[place];
-        assert!(lower.start < at && at <= lower.last, "a range is split inside");
+        let index = self.ranges.iter().position(|range| range.shard == shard).expect("the parent shard is in the shard map");
+        let lower = &mut self.ranges[index];
+        assert!(lower.start < at && at <= lower.last, "the split point must be inside the range");
         let upper = ShardRange { shard: child, start: at, last: lower.last, version: Epoch(lower.version.0 + 1) };
         lower.last = at - 1;
         lower.version = upper.version;
-        self.ranges.insert(place + 1, upper);
+        self.ranges.insert(index + 1, upper);
         self.epoch = Epoch(self.epoch.0 + 1);
     }
 
-    /// The range that a routing hash ([`model::routing_hash`]) lies in.
+    /// Returns the range that contains a routing hash ([`model::routing_hash`]).
     #[inline]
     pub fn range_of(&self, hash: u64) -> &ShardRange {
         &self.ranges[self.position(hash)]
     }
 
-    /// Which of the ranges a routing hash lies in.
+    /// Returns the index of the range that contains a routing hash.
     #[inline]
     pub fn position(&self, hash: u64) -> usize {
         self.ranges.partition_point(|r| r.start <= hash) - 1

@@ -1,9 +1,9 @@
-//! Access tokens: who is let in, and what they may do.
+//! Access tokens and permissions.
 //!
-//! A token is a secret text of whoever made it (`alluvium token create` draws 256 random bits); only its SHA-256 is ever
-//! kept, agreed on by the metadata group. A hash without salt is enough because nobody can try 2^256 secrets. Comparing
-//! takes the same time wherever the bytes differ. What a request needs is decided at the doors; [`Access`] travels with
-//! the request and answers whether it may.
+//! A token's secret is known only to its creator (`alluvium token create` generates 256 random
+//! bits). The metadata group stores only its SHA-256 hash. No salt is needed, because 2^256 secrets
+//! cannot be searched. Hashes are compared in constant time. Each endpoint determines the
+//! permission that a request needs, and checks it against the [`Access`] attached to the request.
 
 use std::fmt;
 use std::str::FromStr;
@@ -18,56 +18,58 @@ use crate::metadata::command::Command;
 use crate::node::Cluster;
 use crate::{Error, Result};
 
-/// Tokens of a cluster; each request without a match compares with all of them.
+/// Maximum number of tokens per cluster. Authenticating a request may compare against all of them.
 pub const MAX_TOKENS: usize = 1_000;
-/// Bytes of a token's name.
+/// Maximum length of a token name in bytes.
 pub const MAX_TOKEN_NAME_BYTES: usize = 255;
 
-/// What a token keeps of its secret.
+/// The SHA-256 hash of a token's secret.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenHash(#[serde(with = "hexadecimal")] [u8; 32]);
 
 impl TokenHash {
-    /// The hash of a secret.
-    pub fn of(secret: &str) -> TokenHash {
+    /// Hashes a secret.
+    pub fn from_secret(secret: &str) -> TokenHash {
         TokenHash(Sha256::digest(secret.as_bytes()).into())
     }
 
-    /// Whether both are of one secret, in a time that does not tell where they differ.
+    /// Returns whether both hashes are equal, in constant time.
     pub fn matches(&self, other: &TokenHash) -> bool {
         self.words()[..].ct_eq(&other.words()[..]).into()
     }
 
-    /// Each comparison in equal time costs the same, of a byte or of eight.
+    /// Returns the hash as words, because a constant-time comparison costs the same for eight bytes
+    /// as for one.
     fn words(&self) -> [u64; 4] {
         std::array::from_fn(|word| u64::from_ne_bytes(self.0.as_chunks().0[word]))
     }
 }
 
 impl fmt::Debug for TokenHash {
-    /// The first bytes are enough to tell two apart.
+    /// Prints only the first bytes, which are enough to distinguish hashes.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "TokenHash({:02x}{:02x}{:02x}{:02x}…)", self.0[0], self.0[1], self.0[2], self.0[3])
     }
 }
 
-/// Something that a token may let one do.
+/// A permission that a token can grant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Permission {
-    /// Ask.
+    /// Run queries.
     Read,
-    /// Write points, make databases, flush.
+    /// Write points, create databases and flush.
     Write,
-    /// Both, and drop, set retention; of all databases: tokens and the cluster itself too.
+    /// Read, write, drop and set retention. When granted for all databases, also manage tokens and
+    /// the cluster.
     Admin,
 }
 
 impl Permission {
-    /// All of them, the smallest first.
+    /// All permissions, from least to most privileged.
     pub const ALL: [Permission; 3] = [Permission::Read, Permission::Write, Permission::Admin];
 
-    /// Its name.
+    /// Returns the permission's name.
     pub fn name(self) -> &'static str {
         match self {
             Permission::Read => "read",
@@ -87,73 +89,79 @@ impl FromStr for Permission {
     type Err = String;
 
     fn from_str(text: &str) -> std::result::Result<Permission, String> {
-        Permission::ALL.into_iter().find(|p| p.name() == text).ok_or_else(|| format!("'{text}' is none of read, write, admin"))
+        Permission::ALL
+            .into_iter()
+            .find(|p| p.name() == text)
+            .ok_or_else(|| format!("unknown permission '{text}': use read, write or admin"))
     }
 }
 
-/// A token as everyone may know it: all but its secret.
+/// An access token without its secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Token {
-    /// What people call it.
+    /// The token's name.
     pub name: Arc<str>,
     /// The hash of its secret.
     pub hash: TokenHash,
-    /// What it lets one do; sorted, not empty.
+    /// The granted permissions; sorted and not empty.
     pub permissions: Vec<Permission>,
-    /// With this database only; `None`: with all of them.
+    /// The only database that the token applies to; `None` for all databases.
     pub database: Option<Arc<str>>,
-    /// When it was made.
+    /// The creation time.
     pub created: Timestamp,
 }
 
 impl Token {
-    /// A token for everything, under this name.
+    /// Creates an admin token for all databases.
     pub fn admin(name: &str, hash: TokenHash, created: Timestamp) -> Token {
         Token { name: name.into(), hash, permissions: vec![Permission::Admin], database: None, created }
     }
 
-    /// Whether it lets one do `what` with a database; without one: with all of them and what belongs to none.
-    pub fn allows(&self, what: Permission, database: Option<&str>) -> bool {
-        let there = self.database.is_none() || self.database.as_deref() == database;
-        there && (self.permissions.contains(&what) || self.permissions.contains(&Permission::Admin))
+    /// Returns whether the token grants `permission` on `database`. `None` stands for all databases
+    /// and for cluster-wide operations.
+    pub fn allows(&self, permission: Permission, database: Option<&str>) -> bool {
+        let is_in_scope = self.database.is_none() || self.database.as_deref() == database;
+        is_in_scope && (self.permissions.contains(&permission) || self.permissions.contains(&Permission::Admin))
     }
 
-    /// Whether it may make and revoke tokens.
+    /// Returns whether the token is an admin of all databases, and may therefore create and revoke
+    /// tokens.
     pub fn is_admin_of_all(&self) -> bool {
         self.allows(Permission::Admin, None)
     }
 }
 
-/// What the sender of a request may do.
+/// The permissions of a request's sender.
 #[derive(Clone, Debug, Default)]
 pub enum Access {
-    /// Everything: there are no tokens, or the node itself asks.
+    /// Unrestricted access: no tokens exist, or the request is internal.
     #[default]
     Everything,
-    /// What this token lets one do.
+    /// The permissions of this token.
     Token(Arc<Token>),
 }
 
 impl Access {
-    /// Whether `what` may be done with a database; without one: with all of them and what belongs to none.
-    pub fn allows(&self, what: Permission, database: Option<&str>) -> bool {
+    /// Returns whether `permission` is granted on `database`. `None` stands for all databases and
+    /// for cluster-wide operations.
+    pub fn allows(&self, permission: Permission, database: Option<&str>) -> bool {
         match self {
             Access::Everything => true,
-            Access::Token(token) => token.allows(what, database),
+            Access::Token(token) => token.allows(permission, database),
         }
     }
 
-    /// The same as a result, for whoever answers with its words.
-    pub fn check(&self, what: Permission, database: Option<&str>) -> std::result::Result<(), Forbidden> {
+    /// Like [`allows`](Self::allows), but returns an error that can be sent to the client.
+    pub fn check(&self, permission: Permission, database: Option<&str>) -> std::result::Result<(), Forbidden> {
         match self {
-            Access::Token(token) if !token.allows(what, database) => {
-                Err(Forbidden { token: token.name.clone(), what, database: database.map(Into::into) })
+            Access::Token(token) if !token.allows(permission, database) => {
+                Err(Forbidden { token: token.name.clone(), permission, database: database.map(Into::into) })
             }
             _ => Ok(()),
         }
     }
 
-    /// The one database that may be seen, if it is not all of them.
+    /// Returns the only accessible database, or `None` if all are accessible.
     pub fn only_database(&self) -> Option<&Arc<str>> {
         match self {
             Access::Everything => None,
@@ -161,7 +169,7 @@ impl Access {
         }
     }
 
-    /// The token's name; those without one share the empty name.
+    /// Returns the token's name, or the empty string if there is no token.
     pub fn name(&self) -> &str {
         match self {
             Access::Everything => "",
@@ -169,7 +177,8 @@ impl Access {
         }
     }
 
-    /// When the token was made: one of the same name that was made at another time is another.
+    /// Returns the token's creation time, which distinguishes it from other tokens that had the
+    /// same name.
     pub fn created(&self) -> Option<Timestamp> {
         match self {
             Access::Everything => None,
@@ -178,17 +187,17 @@ impl Access {
     }
 }
 
-/// A token that is known and may not do this.
+/// The error for a valid token without the required permission.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("token '{token}' may not {} {}", verb(*what), object(database.as_deref()))]
+#[error("token '{token}' may not {} {}", verb(*permission), object(database.as_deref()))]
 pub struct Forbidden {
     token: Arc<str>,
-    what: Permission,
+    permission: Permission,
     database: Option<Arc<str>>,
 }
 
-fn verb(what: Permission) -> &'static str {
-    match what {
+fn verb(permission: Permission) -> &'static str {
+    match permission {
         Permission::Read => "read",
         Permission::Write => "write to",
         Permission::Admin => "administer",
@@ -199,70 +208,83 @@ fn object(database: Option<&str>) -> String {
     database.map_or_else(|| "all databases".to_owned(), |name| format!("database '{name}'"))
 }
 
-/// The token of the secret that has this hash; all are looked at, so that the time tells nothing.
+/// Returns the token with this hash. Always scans all tokens, so that the timing reveals nothing.
 pub fn find<'a>(tokens: impl IntoIterator<Item = &'a Arc<Token>>, hash: &TokenHash) -> Option<&'a Arc<Token>> {
     tokens.into_iter().fold(None, |found, token| if token.hash.matches(hash) { Some(token) } else { found })
 }
 
-/// Refuses what no token may be called.
+/// Checks that a token name is not empty, not too long and printable.
 pub fn check_token_name(name: &str) -> Result<()> {
     match name.is_empty() || name.len() > MAX_TOKEN_NAME_BYTES || name.chars().any(char::is_control) {
-        true => Err(Error::BadTokenName),
+        true => Err(Error::InvalidTokenName),
         false => Ok(()),
     }
 }
 
 impl Cluster {
-    /// Makes an access token known to all nodes in reach. The same one again is fine.
+    /// Creates an access token and waits until all reachable nodes know it. Succeeds if an
+    /// identical token exists.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidTokenName`], [`Error::TokenExists`] or [`Error::TooManyTokens`] if
+    /// the token cannot be added.
     pub async fn create_token(&self, token: Token) -> Result<()> {
         check_token_name(&token.name)?;
         let name = token.name.to_string();
-        self.decide_on_token(&name, Command::CreateToken { token }).await
+        self.commit_token_command(&name, Command::CreateToken { token }).await
     }
 
-    /// Puts an access token in the place of whatever has its name.
+    /// Creates an access token, replacing any with the same name.
     pub async fn reset_token(&self, token: Token) -> Result<()> {
         let name = token.name.to_string();
-        self.decide_on_token(&name, Command::ResetToken { token }).await
+        self.commit_token_command(&name, Command::ResetToken { token }).await
     }
 
-    /// Forgets an access token: once this returns, no node in reach lets anybody in by it any more.
+    /// Revokes an access token. Once this returns, no reachable node accepts it.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::TokenNotFound`] if it does not exist, and [`Error::LastAdminToken`] if it
+    /// is the last admin token for all databases.
     pub async fn revoke_token(&self, name: &str) -> Result<()> {
         let is_known = || self.metadata.state().tokens.contains_key(name);
         if !is_known() {
-            // Another node may have made it just now: who is told that there is none takes it for revoked.
+            // Another node may just have created it, and the caller would take "not found" to mean
+            // that it is revoked.
             self.refresh().await?;
         }
         if !is_known() {
-            return Err(Error::NoToken { name: name.to_owned() });
+            return Err(Error::TokenNotFound { name: name.to_owned() });
         }
-        self.decide_on_token(name, Command::RevokeToken { name: name.into() }).await
+        self.commit_token_command(name, Command::RevokeToken { name: name.into() }).await
     }
 
-    /// Whoever is told of a token may show it to any node next.
-    async fn decide_on_token(&self, name: &str, command: Command) -> Result<()> {
-        self.metadata.decide(command).await?.expect_done(name, None)?;
-        self.metadata.shown_everywhere().await;
+    /// Commits a token command and waits for it to propagate, since the client may present the
+    /// token to any node next.
+    async fn commit_token_command(&self, name: &str, command: Command) -> Result<()> {
+        self.metadata.propose(command).await?.into_result(name, None)?;
+        self.metadata.wait_for_propagation().await;
         Ok(())
     }
 
-    /// All access tokens, by name.
+    /// Returns all access tokens, sorted by name.
     pub fn tokens(&self) -> Vec<Arc<Token>> {
         self.metadata.state().tokens.values().cloned().collect()
     }
 
-    /// Whether there is any token: from then on requests need one.
+    /// Returns whether any token exists, in which case requests must present one.
     pub fn has_tokens(&self) -> bool {
         !self.metadata.state().tokens.is_empty()
     }
 
-    /// The token of the secret that has this hash, if there is one.
+    /// Returns the token whose secret has this hash, if any.
     pub fn authorize(&self, hash: &TokenHash) -> Option<Arc<Token>> {
         find(self.metadata.state().tokens.values(), hash).cloned()
     }
 }
 
-/// 64 digits in JSON.
+/// Serializes a hash as 64 hexadecimal digits.
 mod hexadecimal {
     use serde::de::Error;
     use serde::{Deserialize, Deserializer, Serializer};
@@ -274,14 +296,14 @@ mod hexadecimal {
 
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<[u8; 32], D::Error> {
         let digits = String::deserialize(deserializer)?;
-        let wrong = || D::Error::custom("a token's hash is 64 hexadecimal digits");
+        let invalid = || D::Error::custom("a token hash must be 64 hexadecimal digits");
         if digits.len() != 64 || !digits.is_ascii() {
-            return Err(wrong());
+            return Err(invalid());
         }
         let mut bytes = [0; 32];
         for (byte, pair) in bytes.iter_mut().zip(digits.as_bytes().chunks(2)) {
-            let pair = std::str::from_utf8(pair).map_err(|_| wrong())?;
-            *byte = u8::from_str_radix(pair, 16).map_err(|_| wrong())?;
+            let pair = std::str::from_utf8(pair).map_err(|_| invalid())?;
+            *byte = u8::from_str_radix(pair, 16).map_err(|_| invalid())?;
         }
         Ok(bytes)
     }
@@ -294,7 +316,7 @@ mod tests {
     fn token(permissions: &[Permission], database: Option<&str>) -> Token {
         Token {
             name: "t".into(),
-            hash: TokenHash::of("secret"),
+            hash: TokenHash::from_secret("secret"),
             permissions: permissions.to_vec(),
             database: database.map(Into::into),
             created: Timestamp(0),
@@ -302,9 +324,9 @@ mod tests {
     }
 
     #[test]
-    fn a_token_allows_what_it_says_and_nothing_else() {
+    fn token_grants_only_its_permissions() {
         use Permission::{Admin, Read, Write};
-        for (has, of, what, with, may) in [
+        for (granted, token_database, permission, target, expected) in [
             (Read, None, Read, Some("home"), true),
             (Read, None, Write, Some("home"), false),
             (Write, None, Read, Some("home"), false),
@@ -318,21 +340,25 @@ mod tests {
             (Admin, None, Admin, None, true),
             (Admin, None, Read, Some("home"), true),
         ] {
-            assert_eq!(token(&[has], of).allows(what, with), may, "{has} of {of:?}: {what} with {with:?}");
+            assert_eq!(
+                token(&[granted], token_database).allows(permission, target),
+                expected,
+                "{granted} on {token_database:?}: {permission} on {target:?}"
+            );
         }
     }
 
     #[test]
-    fn a_secret_finds_its_token_only() {
+    fn only_the_exact_secret_matches() {
         let tokens = [Arc::new(token(&[Permission::Read], None))];
-        assert!(find(&tokens, &TokenHash::of("secret")).is_some());
+        assert!(find(&tokens, &TokenHash::from_secret("secret")).is_some());
         for wrong in ["", "secre", "secret ", "Secret", "secretsecret"] {
-            assert!(find(&tokens, &TokenHash::of(wrong)).is_none(), "{wrong:?}");
+            assert!(find(&tokens, &TokenHash::from_secret(wrong)).is_none(), "{wrong:?}");
         }
     }
 
     #[test]
-    fn a_token_survives_its_bytes_and_shows_no_secret() {
+    fn token_round_trips_without_exposing_its_secret() {
         let token = token(&[Permission::Read, Permission::Write], Some("home"));
         let text = serde_json::to_string(&token).unwrap();
         assert_eq!(serde_json::from_str::<Token>(&text).unwrap(), token);
@@ -344,11 +370,11 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_says_who_may_not_do_what() {
+    fn forbidden_error_names_token_action_and_database() {
         let access = Access::Token(Arc::new(token(&[Permission::Read], Some("home"))));
-        let words = |what, database| access.check(what, database).unwrap_err().to_string();
-        assert_eq!(words(Permission::Write, Some("home")), "token 't' may not write to database 'home'");
-        assert_eq!(words(Permission::Admin, None), "token 't' may not administer all databases");
+        let message = |permission, database| access.check(permission, database).unwrap_err().to_string();
+        assert_eq!(message(Permission::Write, Some("home")), "token 't' may not write to database 'home'");
+        assert_eq!(message(Permission::Admin, None), "token 't' may not administer all databases");
         assert!(Access::Everything.check(Permission::Admin, None).is_ok());
     }
 }

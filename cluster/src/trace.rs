@@ -1,8 +1,11 @@
-//! The trace that a request belongs to, carried along its task and on to other nodes as W3C's `traceparent`: from the client's
-//! request through whoever routes it to the shard's leader, and with the log's entries to the followers that sync them; with a query to
-//! the nodes that work on it.
+//! Trace context propagation with the W3C `traceparent` header, within a task and between nodes.
 //!
-//! Requests of several traces that travel in one message, or become one entry, are told under the first one's.
+//! A write's trace follows it from the client through the routing node to the shard's leader, and
+//! with the log entries to the followers that sync them. A query's trace follows it to every node
+//! that executes a part of it.
+//!
+//! When requests from several traces share a message or a log entry, the trace of the first is
+//! used.
 
 use std::future::Future;
 
@@ -14,77 +17,84 @@ use opentelemetry_sdk::propagation::TraceContextPropagator;
 use tracing::{Instrument, Span};
 use tracing_opentelemetry::OpenTelemetrySpanExt;
 
-/// The header that names a trace.
+/// The name of the trace context header.
 pub const TRACEPARENT: &str = "traceparent";
 
-/// Ends the `traceparent` of a trace that no client has asked for, between nodes. A collector may sample it; the log does not tell it.
-const UNASKED: &str = "-unasked";
+/// Suffix that marks a `traceparent` between nodes as started by a node rather than a client. A
+/// collector may sample such a trace, but it is not logged as sampled.
+const INTERNAL_SUFFIX: &str = "-unasked";
 
 tokio::task_local! {
     static TRACE: HeaderValue;
 }
 
-/// Does some work as part of a trace, if there is one. Holds the work once: an async function would keep room for it twice.
-pub fn within<F: Future>(traceparent: Option<HeaderValue>, work: F) -> impl Future<Output = F::Output> {
+/// Runs `work` within a trace, if one is given. Not an `async fn`, whose future would store `work`
+/// twice.
+pub fn with_trace<F: Future>(traceparent: Option<HeaderValue>, work: F) -> impl Future<Output = F::Output> {
     match traceparent {
         Some(trace) => Either::Left(TRACE.scope(trace, work)),
         None => Either::Right(work),
     }
 }
 
-/// The trace that this task works for.
+/// Returns the `traceparent` of the current task.
 pub fn current() -> Option<HeaderValue> {
     TRACE.try_with(HeaderValue::clone).ok()
 }
 
-/// The trace's number in a `traceparent`: `version-trace-parent-flags`.
-pub fn number(traceparent: &HeaderValue) -> Option<&str> {
+/// Returns the trace id of a valid `traceparent` (`version-trace-parent-flags`).
+pub fn trace_id(traceparent: &HeaderValue) -> Option<&str> {
     let mut parts = traceparent.to_str().ok()?.split('-');
     let (version, trace, parent) = (parts.next()?, parts.next()?, parts.next()?);
-    // Lower case, and neither number is zero (https://www.w3.org/TR/trace-context, 3.2).
-    let is_number = |text: &str, digits: usize| {
+    // Both ids must be lower case and non-zero (https://www.w3.org/TR/trace-context, section 3.2).
+    let is_valid_id = |text: &str, digits: usize| {
         text.len() == digits && text.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f')) && text.bytes().any(|b| b != b'0')
     };
-    (version.len() == 2 && version != "ff" && is_number(trace, 32) && is_number(parent, 16)).then_some(trace)
+    (version.len() == 2 && version != "ff" && is_valid_id(trace, 32) && is_valid_id(parent, 16)).then_some(trace)
 }
 
-/// Whether a client began the trace and wants it recorded: the lowest bit of its flags.
+/// Returns whether a client started the trace and set its sampled flag (the lowest bit).
 pub fn is_sampled(traceparent: &HeaderValue) -> bool {
     let flags = traceparent.to_str().ok().and_then(|text| text.split('-').nth(3)).and_then(|flags| u8::from_str_radix(flags, 16).ok());
-    number(traceparent).is_some() && flags.is_some_and(|flags| flags & 1 == 1) && !traceparent.as_bytes().ends_with(UNASKED.as_bytes())
+    trace_id(traceparent).is_some()
+        && flags.is_some_and(|flags| flags & 1 == 1)
+        && !traceparent.as_bytes().ends_with(INTERNAL_SUFFIX.as_bytes())
 }
 
-/// Puts a span under a trace's; gives the `traceparent` under which what the span causes is told: the span's own where
-/// spans are sent to a collector, else the one given.
-pub fn continue_at(span: &Span, traceparent: Option<HeaderValue>) -> Option<HeaderValue> {
+/// Makes `span` a child of `traceparent` and returns the context to propagate: the span's own if
+/// spans are exported to a collector, otherwise the one given.
+pub fn continue_trace(span: &Span, traceparent: Option<HeaderValue>) -> Option<HeaderValue> {
     let traceparent = traceparent?;
     let headers = HeaderMap::from_iter([(http::HeaderName::from_static(TRACEPARENT), traceparent.clone())]);
-    // A span that nobody sends has no parent to set.
+    // Setting the parent fails harmlessly if the span is not exported.
     let _ = span.set_parent(TraceContextPropagator::new().extract(&Headers(&headers)));
-    let end = if traceparent.as_bytes().ends_with(UNASKED.as_bytes()) { UNASKED } else { "" };
-    Some(as_collected(span, end).unwrap_or(traceparent))
+    let suffix = if traceparent.as_bytes().ends_with(INTERNAL_SUFFIX.as_bytes()) { INTERNAL_SUFFIX } else { "" };
+    Some(exported_traceparent(span, suffix).unwrap_or(traceparent))
 }
 
-/// Begins a trace with a span, and gives its `traceparent`. Where spans are sent to no collector, the trace is known by the 32 hexadecimal
-/// digits of `request_id`, and is not sampled. `None`: the span is not logged.
-pub fn begin_at(span: &Span, request_id: &str) -> Option<HeaderValue> {
+/// Starts a trace at `span` and returns its `traceparent`, or `None` if the span is disabled.
+///
+/// Without a collector, the trace id is the 32 hexadecimal digits of `request_id`, and the trace is
+/// not sampled.
+pub fn start_trace(span: &Span, request_id: &str) -> Option<HeaderValue> {
     if span.is_disabled() {
         return None;
     }
-    as_collected(span, UNASKED).or_else(|| HeaderValue::try_from(format!("00-{request_id}-{}-00", request_id.get(16..)?)).ok())
+    exported_traceparent(span, INTERNAL_SUFFIX)
+        .or_else(|| HeaderValue::try_from(format!("00-{request_id}-{}-00", request_id.get(16..)?)).ok())
 }
 
-/// The `traceparent` by which a collector knows a span.
-fn as_collected(span: &Span, end: &str) -> Option<HeaderValue> {
-    let own = Some(span.context().span().span_context().clone()).filter(|own| own.is_valid())?;
-    HeaderValue::try_from(format!("00-{}-{}-{:02x}{end}", own.trace_id(), own.span_id(), own.trace_flags().to_u8())).ok()
+/// Returns the `traceparent` under which a span is exported, followed by `suffix`.
+fn exported_traceparent(span: &Span, suffix: &str) -> Option<HeaderValue> {
+    let context = Some(span.context().span().span_context().clone()).filter(|context| context.is_valid())?;
+    HeaderValue::try_from(format!("00-{}-{}-{:02x}{suffix}", context.trace_id(), context.span_id(), context.trace_flags().to_u8())).ok()
 }
 
 struct Headers<'a>(&'a HeaderMap);
 
 impl Extractor for Headers<'_> {
     fn get(&self, key: &str) -> Option<&str> {
-        self.0.get(key)?.to_str().ok().map(|value| value.trim_end_matches(UNASKED))
+        self.0.get(key)?.to_str().ok().map(|value| value.trim_end_matches(INTERNAL_SUFFIX))
     }
 
     fn keys(&self) -> Vec<&str> {
@@ -92,25 +102,26 @@ impl Extractor for Headers<'_> {
     }
 }
 
-/// Answers a peer's request as part of the trace that it names.
-pub async fn continued<F: Future>(traceparent: Option<HeaderValue>, path: &str, answer: F) -> F::Output {
-    let Some(trace) = traceparent.as_ref().and_then(number) else { return answer.await };
+/// Runs the handler of a peer request within the request's trace.
+pub async fn trace_peer_request<F: Future>(traceparent: Option<HeaderValue>, path: &str, handler: F) -> F::Output {
+    let Some(trace) = traceparent.as_ref().and_then(trace_id) else { return handler.await };
     let span = tracing::info_span!("peer request", path, trace_id = trace);
-    let is_told = traceparent.as_ref().is_some_and(is_sampled);
-    let traceparent = continue_at(&span, traceparent);
-    let answered = within(traceparent, answer).instrument(span.clone()).await;
-    // A span is in the log only with what is told inside of it.
-    span.in_scope(|| match is_told {
-        true => tracing::info!("answered"),
-        false => tracing::debug!("answered"),
+    let should_log = traceparent.as_ref().is_some_and(is_sampled);
+    let traceparent = continue_trace(&span, traceparent);
+    let response = with_trace(traceparent, handler).instrument(span.clone()).await;
+    // A span appears in the log only through the events inside it.
+    span.in_scope(|| match should_log {
+        true => tracing::info!("request completed"),
+        false => tracing::debug!("request completed"),
     });
-    answered
+    response
 }
 
-/// The time from an entry's way into this node's log until it is synced: until the span is let go.
-pub(crate) fn log_sync(traceparent: &HeaderValue, group: &str, index: u64) -> Span {
-    let span = tracing::info_span!("log sync", group, index, trace_id = number(traceparent));
-    continue_at(&span, Some(traceparent.clone()));
+/// Returns a span that measures the time from appending an entry to the local log until it is
+/// synced. Drop the span to end it.
+pub(crate) fn log_sync_span(traceparent: &HeaderValue, group: &str, index: u64) -> Span {
+    let span = tracing::info_span!("log sync", group, index, trace_id = trace_id(traceparent));
+    continue_trace(&span, Some(traceparent.clone()));
     span
 }
 
@@ -119,12 +130,12 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_trace_goes_along_with_the_work_and_no_further() {
+    async fn trace_context_is_scoped_to_the_future() {
         let trace = HeaderValue::from_static("00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01");
-        assert_eq!(within(Some(trace.clone()), async { current() }).await, Some(trace.clone()));
-        assert_eq!(within(None, async { current() }).await, None);
+        assert_eq!(with_trace(Some(trace.clone()), async { current() }).await, Some(trace.clone()));
+        assert_eq!(with_trace(None, async { current() }).await, None);
         assert_eq!(current(), None);
-        assert_eq!(number(&trace), Some("4bf92f3577b34da6a3ce929d0e0e4736"));
+        assert_eq!(trace_id(&trace), Some("4bf92f3577b34da6a3ce929d0e0e4736"));
         for (flags, sampled) in [("01", true), ("03", true), ("00", false), ("", false), ("zz", false)] {
             let trace = HeaderValue::from_str(&format!("00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-{flags}")).unwrap();
             assert_eq!(is_sampled(&trace), sampled, "{flags}");
@@ -139,14 +150,14 @@ mod tests {
             "ff-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01",
             &format!("00-{zero}-00f067aa0ba902b7-01"),
         ] {
-            assert_eq!(number(&HeaderValue::from_str(bad).unwrap()), None, "{bad}");
+            assert_eq!(trace_id(&HeaderValue::from_str(bad).unwrap()), None, "{bad}");
         }
     }
 
     #[test]
-    fn without_a_collector_what_a_span_causes_is_told_under_what_the_client_said() {
+    fn client_context_is_propagated_unchanged_without_a_collector() {
         let trace = HeaderValue::from_static("00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01");
-        assert_eq!(continue_at(&Span::none(), Some(trace.clone())), Some(trace));
-        assert_eq!(continue_at(&Span::none(), None), None);
+        assert_eq!(continue_trace(&Span::none(), Some(trace.clone())), Some(trace));
+        assert_eq!(continue_trace(&Span::none(), None), None);
     }
 }

@@ -1,4 +1,4 @@
-//! Foreign bytes are an entry or an error; an entry has one encoding.
+//! Decoding arbitrary bytes yields a log entry or an error. The encoding of an entry is canonical.
 
 use bytes::Bytes;
 use storage::entry::Entry;
@@ -7,8 +7,8 @@ pub(crate) fn check(data: &[u8]) {
     let Ok(entry) = Entry::decode(&Bytes::copy_from_slice(data)) else { return };
     let mut bytes = Vec::new();
     entry.encode(&mut bytes);
-    let again = Entry::decode(&Bytes::copy_from_slice(&bytes)).expect("what was encoded is decoded");
-    let mut twice = Vec::new();
-    again.encode(&mut twice);
-    assert_eq!(bytes, twice);
+    let decoded = Entry::decode(&Bytes::copy_from_slice(&bytes)).expect("an encoded entry decodes");
+    let mut reencoded = Vec::new();
+    decoded.encode(&mut reencoded);
+    assert_eq!(bytes, reencoded);
 }

@@ -1,8 +1,9 @@
-//! A body is read the same however it is cut into pieces; what is read is what was sent or deflated, and never more than
-//! the limit; what it took of the server's room is given back.
+//! Reading a request body gives the same result however it is chunked. The result equals the
+//! original (or decompressed) bytes and never exceeds the limit, and the admission reservation is
+//! released.
 //!
 //! ```text
-//! input = | flags u8: 1 gzip | limit in 64 B u8 | piece size u8 | the body … |
+//! input = | flags u8: 1 gzip | limit in 64 B u8 | chunk size u8 | body … |
 //! ```
 
 use std::io::Read;
@@ -14,46 +15,46 @@ use futures::stream;
 use http_body_util::StreamBody;
 use hyper::body::Frame;
 use ingest::Error;
-use ingest::admission::Admission;
+use ingest::admission::AdmissionController;
 use ingest::body::{Encoding, read};
 
-/// Room of the whole server; larger than any limit here.
-const ROOM: u64 = 1 << 20;
+/// Admission capacity of the server; larger than any body limit used here.
+const ADMISSION_CAPACITY: u64 = 1 << 20;
 
 pub(crate) fn check(data: &[u8]) {
-    let [flags, limit, piece, body @ ..] = data else { return };
+    let [flags, limit, chunk_size, body @ ..] = data else { return };
     let encoding = if flags & 1 == 1 { Encoding::Gzip } else { Encoding::Identity };
     let limit = u64::from(*limit) * 64;
-    let whole = read_cut(body, body.len().max(1), encoding, limit);
-    let cut = read_cut(body, usize::from(*piece).max(1), encoding, limit);
-    match (&whole, &cut) {
-        (Ok(whole), Ok(cut)) => assert_eq!(whole, cut),
-        // Which comes first, the limit or the damage, may depend on the pieces.
+    let unchunked = read_chunked(body, body.len().max(1), encoding, limit);
+    let chunked = read_chunked(body, usize::from(*chunk_size).max(1), encoding, limit);
+    match (&unchunked, &chunked) {
+        (Ok(unchunked), Ok(chunked)) => assert_eq!(unchunked, chunked),
+        // Whether the size limit or the corruption is detected first may depend on the chunking.
         (Err(_), Err(_)) => {}
-        _ => panic!("in one piece {whole:?}, in pieces of {piece} {cut:?}"),
+        _ => panic!("unchunked: {unchunked:?}, in chunks of {chunk_size}: {chunked:?}"),
     }
-    match (encoding, whole) {
+    match (encoding, unchunked) {
         (Encoding::Identity, Ok(read)) => assert!(read == body && read.len() as u64 <= limit),
-        (Encoding::Identity, Err(error)) => assert!(matches!(error, Error::TooLarge { .. }) && body.len() as u64 > limit),
+        (Encoding::Identity, Err(error)) => assert!(matches!(error, Error::BodyTooLarge { .. }) && body.len() as u64 > limit),
         (Encoding::Gzip, Ok(read)) => {
             assert!(read.len() as u64 <= limit);
             let mut inflated = Vec::new();
-            let by_reading = MultiGzDecoder::new(body).take(limit + 1).read_to_end(&mut inflated);
-            assert!(body.is_empty() || by_reading.is_ok(), "what a reader refuses was accepted");
+            let reference = MultiGzDecoder::new(body).take(limit + 1).read_to_end(&mut inflated);
+            assert!(body.is_empty() || reference.is_ok(), "accepted a body that the reference gzip decoder rejects");
             assert_eq!(read, inflated);
         }
         (Encoding::Gzip, Err(_)) => {}
     }
 }
 
-fn read_cut(body: &[u8], size: usize, encoding: Encoding, limit: u64) -> Result<Bytes, Error> {
-    let admission = Admission::new(ROOM);
-    let pieces: Vec<_> = body.chunks(size).map(|c| Ok::<_, std::io::Error>(Frame::data(Bytes::copy_from_slice(c)))).collect();
-    let mut admitted = admission.admit(0).expect("there is room");
-    let read = block_on(read(&mut StreamBody::new(stream::iter(pieces)), encoding, limit, &mut admitted));
-    // A piece that is inflated at a time may lie above the limit.
-    assert!(admission.in_flight() <= limit.max(body.len() as u64) + (64 << 10), "{} bytes are held", admission.in_flight());
-    drop(admitted);
+fn read_chunked(body: &[u8], size: usize, encoding: Encoding, limit: u64) -> Result<Bytes, Error> {
+    let admission = AdmissionController::new(ADMISSION_CAPACITY);
+    let chunks: Vec<_> = body.chunks(size).map(|c| Ok::<_, std::io::Error>(Frame::data(Bytes::copy_from_slice(c)))).collect();
+    let mut permit = admission.admit(0).expect("admission has capacity");
+    let read = block_on(read(&mut StreamBody::new(stream::iter(chunks)), encoding, limit, &mut permit));
+    // The last decompressed chunk may overshoot the limit.
+    assert!(admission.in_flight() <= limit.max(body.len() as u64) + (64 << 10), "{} bytes are reserved", admission.in_flight());
+    drop(permit);
     assert_eq!(admission.in_flight(), 0);
     read
 }

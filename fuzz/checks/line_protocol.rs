@@ -1,62 +1,65 @@
-//! Any body: the fast path and the general parser agree, every line is a row or refused or nothing, a refused line wants
-//! no column; and where the `influxdb-line-protocol` crate takes a plain line that we take, it reads the same.
+//! Checks the line protocol parser on arbitrary bodies. The fast path and the general parser agree;
+//! every line becomes a row, is rejected or is skipped; a rejected line creates no column; and a
+//! simple line that both this parser and the `influxdb-line-protocol` crate accept parses to the
+//! same point.
 //!
-//! The first byte chooses the options, a byte 0xfe cuts the rest into bodies for one parser, the last of which is checked. As a
-//! bundle they say what each says alone.
+//! The first byte selects the options. The rest is split at 0xfe bytes into bodies that are fed to
+//! one parser, and the last body is checked. Parsing the bodies coalesced must give the same result
+//! as parsing each separately.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use influxdb_line_protocol::{FieldValue, parse_lines};
-use ingest::line_protocol::{Body, LineLimits, ParseOptions, Parsed, Parser, Precision};
+use ingest::line_protocol::{BodyInput, LineLimits, ParseOptions, ParsedBody, Parser, Precision};
 use model::schema::NewColumn;
 use model::{DatabaseId, DatabaseSchema, PointBatch, TableId, TableSchema, Timestamp, Values};
 
 const PRECISIONS: [Precision; 4] = [Precision::Nanosecond, Precision::Auto, Precision::Millisecond, Precision::Hour];
 
-struct Database {
+struct TestDatabase {
     schema: Option<Arc<DatabaseSchema>>,
     precision: Precision,
     cutoff: Option<Timestamp>,
     limits: LineLimits,
 }
 
-impl Database {
-    fn parse(&mut self, parser: &mut Parser, body: &[u8]) -> Parsed {
-        let first = self.pass(parser, body);
-        if first.needs.is_empty() {
+impl TestDatabase {
+    fn parse(&mut self, parser: &mut Parser, body: &[u8]) -> ParsedBody {
+        let first = self.parse_once(parser, body);
+        if first.schema_changes.is_empty() {
             return first;
         }
         assert!(first.batches.is_empty() && first.rows == 0);
-        self.agree(&first.needs);
-        let second = self.pass(parser, body);
-        assert_eq!(second.needs, [], "the schema has what the first pass wanted");
-        let numbers = |parsed: &Parsed| parsed.refused.iter().map(|r| r.line_number).collect::<Vec<_>>();
-        assert!(second.refused_lines >= first.refused_lines);
-        if second.refused_lines == first.refused_lines {
-            assert_eq!(numbers(&second), numbers(&first), "both passes refuse the same lines");
+        self.apply_schema_changes(&first.schema_changes);
+        let second = self.parse_once(parser, body);
+        assert_eq!(second.schema_changes, [], "the schema has the columns that the first pass required");
+        let rejected_line_numbers = |parsed: &ParsedBody| parsed.rejected.iter().map(|r| r.line_number).collect::<Vec<_>>();
+        assert!(second.rejected_count >= first.rejected_count);
+        if second.rejected_count == first.rejected_count {
+            assert_eq!(rejected_line_numbers(&second), rejected_line_numbers(&first), "both passes reject the same lines");
         }
         second
     }
 
-    fn pass(&self, parser: &mut Parser, body: &[u8]) -> Parsed {
-        parser.parse(body, &self.options()).expect("a body this small has room for its values")
+    fn parse_once(&self, parser: &mut Parser, body: &[u8]) -> ParsedBody {
+        parser.parse(body, &self.options()).expect("a small body does not exceed the memory limit")
     }
 
     fn options(&self) -> ParseOptions<'_> {
         ParseOptions {
             precision: self.precision,
             arrival: Timestamp(1_700_000_000_000_000_000),
-            instants: None,
+            timestamps: None,
             schema: self.schema.as_ref(),
             cutoff: self.cutoff,
             limits: self.limits,
             map: None,
-            admitted: None,
+            permit: None,
         }
     }
 
-    fn agree(&mut self, needs: &[(Arc<str>, Vec<NewColumn>)]) {
+    fn apply_schema_changes(&mut self, changes: &[(Arc<str>, Vec<NewColumn>)]) {
         let mut schema = self.schema.as_deref().cloned().unwrap_or(DatabaseSchema {
             id: DatabaseId(3),
             name: "d".into(),
@@ -64,12 +67,12 @@ impl Database {
             retention_ns: None,
             tables: BTreeMap::new(),
         });
-        for (name, columns) in needs {
+        for (name, columns) in changes {
             let next = TableId(10 + schema.tables.len() as u32);
             let table = schema.tables.entry(name.clone()).or_insert_with(|| Arc::new(TableSchema::new(next, schema.id, name.clone())));
             for column in columns {
                 let added = Arc::make_mut(table).add(column, &schema.routing_tag, self.limits.columns_per_table);
-                assert_eq!(added, Ok(true), "only what can be added is wanted");
+                assert_eq!(added, Ok(true), "only valid new columns are requested");
             }
         }
         assert!(schema.tables.len() <= self.limits.tables_per_database);
@@ -78,32 +81,32 @@ impl Database {
 }
 
 pub(crate) fn check(data: &[u8]) {
-    let Some((&choice, rest)) = data.split_first() else { return };
-    let limits = if choice & 16 == 0 {
+    let Some((&flags, rest)) = data.split_first() else { return };
+    let limits = if flags & 16 == 0 {
         LineLimits::default()
     } else {
-        LineLimits { line_bytes: 40, columns_per_table: 4, tables_per_database: 3, full_schema: false }
+        LineLimits { line_bytes: 40, columns_per_table: 4, tables_per_database: 3, is_schema_full: false }
     };
-    let mut database = Database {
+    let mut database = TestDatabase {
         schema: None,
-        precision: PRECISIONS[usize::from(choice & 3)],
-        cutoff: (choice & 4 != 0).then_some(Timestamp(0)),
+        precision: PRECISIONS[usize::from(flags & 3)],
+        cutoff: (flags & 4 != 0).then_some(Timestamp(0)),
         limits,
     };
     let mut parser = Parser::new();
     let mut bodies: Vec<&[u8]> = rest.split(|&b| b == 0xfe).collect();
-    let body = bodies.pop().expect("there is one, if empty");
+    let body = bodies.pop().expect("split yields at least one slice");
     for body in bodies {
         database.parse(&mut parser, body);
     }
-    check_bundle(&database, &mut parser, rest);
+    check_coalesced(&database, &mut parser, rest);
     let before = database.schema.clone();
     let parsed = database.parse(&mut parser, body);
     let after = std::mem::replace(&mut database.schema, before);
     let general = database.parse(&mut Parser::without_fast_path(), body);
-    assert_eq!(parsed, general, "the fast path reads what the general parser reads");
+    assert_eq!(parsed, general, "the fast path matches the general parser");
     assert_eq!(after, database.schema);
-    assert_eq!(parsed, database.parse(&mut parser, body), "known series are read like new ones");
+    assert_eq!(parsed, database.parse(&mut parser, body), "cached series parse like new ones");
     assert_eq!(parsed.rows, parsed.batches.iter().map(|b| b.batch.rows()).sum::<usize>());
     for parsed in &parsed.batches {
         let mut bytes = Vec::new();
@@ -112,43 +115,45 @@ pub(crate) fn check(data: &[u8]) {
         let mut keys: Vec<&[u8]> = (0..parsed.batch.series()).map(|i| parsed.batch.key(i)).collect();
         keys.sort_unstable();
         keys.dedup();
-        assert_eq!(keys.len(), parsed.batch.series(), "a key stands once");
+        assert_eq!(keys.len(), parsed.batch.series(), "series keys are unique");
     }
-    if choice == 0 {
-        compare(body);
+    if flags == 0 {
+        compare_with_reference(body);
     }
 }
 
-/// A bundle takes the bodies that are good alone, and has the rows of one body that is made of these.
-fn check_bundle(database: &Database, parser: &mut Parser, bodies: &[u8]) {
+/// Checks that a coalesced parse accepts exactly the bodies that are valid on their own, and yields
+/// the same rows as their concatenation.
+fn check_coalesced(database: &TestDatabase, parser: &mut Parser, bodies: &[u8]) {
     let options = database.options();
-    let bodies: Vec<Body<'_>> =
-        bodies.split(|&b| b == 0xfe).map(|text| Body { text, precision: options.precision, arrival: options.arrival }).collect();
-    let together = parser.parse_bundle(&bodies, &options);
+    let bodies: Vec<BodyInput<'_>> =
+        bodies.split(|&b| b == 0xfe).map(|text| BodyInput { text, precision: options.precision, arrival: options.arrival }).collect();
+    let coalesced = parser.parse_bodies(&bodies, &options);
     let (mut joined, mut has_all_times) = (Vec::new(), true);
-    for (body, taken) in bodies.iter().zip(&together.taken) {
-        let alone = database.pass(parser, body.text);
-        let text = std::str::from_utf8(body.text).ok().filter(|_| alone.rows > 0 && alone.refused_lines == 0);
-        assert_eq!(taken.as_ref().map(|taken| taken.rows.len()), text.map(|_| alone.rows));
+    for (body, accepted) in bodies.iter().zip(&coalesced.accepted) {
+        let separate = database.parse_once(parser, body.text);
+        let text = std::str::from_utf8(body.text).ok().filter(|_| separate.rows > 0 && separate.rejected_count == 0);
+        assert_eq!(accepted.as_ref().map(|accepted| accepted.rows.len()), text.map(|_| separate.rows));
         if let Some(text) = text {
             joined.push(b'\n');
             joined.extend(text.strip_prefix('\u{feff}').unwrap_or(text).bytes());
-            has_all_times &= alone.counted_from.is_none();
+            has_all_times &= separate.base_timestamp.is_none();
         }
     }
-    // The others are counted by the lines of their own body.
+    // Missing timestamps are assigned by line number within each body, so they would differ.
     if has_all_times {
-        assert_eq!(together.batches, database.pass(parser, &joined).batches);
+        assert_eq!(coalesced.batches, database.parse_once(parser, &joined).batches);
     }
 }
 
-/// One plain line, read by the other crate too. What they are known to read differently is left out.
-fn compare(line: &[u8]) {
+/// Compares one simple line with the `influxdb-line-protocol` crate, skipping inputs on which the
+/// two are known to differ.
+fn compare_with_reference(line: &[u8]) {
     let Ok(line) = std::str::from_utf8(line) else { return };
     if line.len() > 1_000 || line.contains(['\\', '"', '\n', '\r', '\t', '\0', '\u{feff}']) {
         return;
     }
-    let mut database = Database { schema: None, precision: Precision::Nanosecond, cutoff: None, limits: LineLimits::default() };
+    let mut database = TestDatabase { schema: None, precision: Precision::Nanosecond, cutoff: None, limits: LineLimits::default() };
     let ours = database.parse(&mut Parser::new(), line.as_bytes());
     let theirs: Vec<_> = parse_lines(line).collect();
     let [Ok(theirs)] = &theirs[..] else { return };
@@ -156,7 +161,7 @@ fn compare(line: &[u8]) {
         return;
     }
     let batch = &ours.batches[0].batch;
-    let schema = database.schema.expect("a row is of a table");
+    let schema = database.schema.expect("a parsed row has a table");
     let table = &schema.tables[theirs.series.measurement.as_str()];
     assert_eq!(batch.table, table.id);
     assert_eq!(batch.times[0], theirs.timestamp.unwrap_or(1_700_000_000_000_000_001));
@@ -164,8 +169,8 @@ fn compare(line: &[u8]) {
     let last: BTreeMap<String, &FieldValue<'_>> = theirs.field_set.iter().map(|(name, value)| (name.to_string(), value)).collect();
     assert_eq!(batch.columns.len(), last.len());
     for (name, value) in last {
-        let id = table.column(&name).expect("a field is a column").id;
-        let column = batch.columns.iter().find(|c| c.id == id).expect("a field has a value");
+        let id = table.column(&name).expect("every field has a column").id;
+        let column = batch.columns.iter().find(|c| c.id == id).expect("every field has a value");
         let same = match (&column.values, value) {
             (Values::F64(ours), FieldValue::F64(theirs)) => ours[0].to_bits() == theirs.to_bits(),
             (Values::I64(ours), FieldValue::I64(theirs)) => ours[0] == *theirs,
@@ -173,6 +178,6 @@ fn compare(line: &[u8]) {
             (Values::Bool(ours), FieldValue::Boolean(theirs)) => ours.get(0) == *theirs,
             _ => false,
         };
-        assert!(same, "field {name} is {:?} here and {value:?} there", column.values);
+        assert!(same, "field {name} is {:?}, but {value:?} in the reference parser", column.values);
     }
 }

@@ -1,7 +1,9 @@
-//! Text to batches: our parser beside the `influxdb-line-protocol` crate, on the same lines in the same run.
+//! Benchmarks the line protocol parser against the `influxdb-line-protocol` crate on the same
+//! input.
 //!
-//! `cargo bench -p ingest --bench parse` prints rows per second. The other crate stops at its own structures (borrowed
-//! names and values of one line); ours builds the columns that the log takes.
+//! `cargo bench -p ingest --bench parse` prints rows per second. The other crate only produces
+//! borrowed names and values for each line, whereas this parser also builds the columnar batches
+//! that are written to the WAL.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -12,7 +14,7 @@ use divan::counter::{BytesCount, ItemsCount};
 use ingest::line_protocol::{LineLimits, ParseOptions, Parser, Precision};
 use model::schema::MAX_COLUMNS_PER_TABLE;
 use model::{DatabaseId, DatabaseSchema, TableId, TableSchema, Timestamp};
-use simulator::{Fleet, FleetOptions, KindName};
+use simulator::{DeviceKind, Fleet, FleetOptions};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -25,15 +27,15 @@ fn main() {
     divan::main();
 }
 
-/// Phones and watches, some reports of each device.
+/// Generates `count` bodies of phone and watch data, with several points per device.
 fn bodies(lines: usize, count: usize) -> Vec<Vec<u8>> {
-    bodies_of(DEVICES, lines, count)
+    bodies_for_devices(DEVICES, lines, count)
 }
 
-fn bodies_of(devices: u32, lines: usize, count: usize) -> Vec<Vec<u8>> {
+fn bodies_for_devices(devices: u32, lines: usize, count: usize) -> Vec<Vec<u8>> {
     let mut fleet = Fleet::new(FleetOptions {
         devices,
-        kinds: vec![KindName::Phone, KindName::Watch],
+        kinds: vec![DeviceKind::Phone, DeviceKind::Watch],
         points: None,
         interval_ns: 10_000_000_000,
         start_ns: 1_772_323_200_000_000_000,
@@ -44,13 +46,13 @@ fn bodies_of(devices: u32, lines: usize, count: usize) -> Vec<Vec<u8>> {
     });
     let body = |_| {
         let mut body = Vec::new();
-        (0..lines).for_each(|_| assert!(fleet.next_line(&mut body).is_some(), "the fleet goes on for ever"));
+        (0..lines).for_each(|_| assert!(fleet.next_line(&mut body).is_some(), "the fleet is unbounded"));
         body
     };
     (0..count).map(body).collect()
 }
 
-/// The schema that these lines agree on.
+/// Infers the schema of `bodies`.
 fn schema(parser: &mut Parser, bodies: &[Vec<u8>]) -> Arc<DatabaseSchema> {
     let mut schema = DatabaseSchema {
         id: DatabaseId(1),
@@ -60,12 +62,12 @@ fn schema(parser: &mut Parser, bodies: &[Vec<u8>]) -> Arc<DatabaseSchema> {
         tables: BTreeMap::new(),
     };
     for body in bodies {
-        for (name, columns) in parser.parse(body, &options(None)).expect("it is no larger than a body may be").needs {
+        for (name, columns) in parser.parse(body, &options(None)).expect("the body is within the limits").schema_changes {
             let id = TableId(1 + schema.tables.len() as u32);
             let table = schema.tables.entry(name.clone()).or_insert_with(|| Arc::new(TableSchema::new(id, DatabaseId(1), name)));
             let table = Arc::make_mut(table);
             for column in columns {
-                table.add(&column, "device_id", MAX_COLUMNS_PER_TABLE).expect("the fleet agrees with itself");
+                table.add(&column, "device_id", MAX_COLUMNS_PER_TABLE).expect("the fleet has a consistent schema");
             }
         }
     }
@@ -76,12 +78,12 @@ fn options(schema: Option<&Arc<DatabaseSchema>>) -> ParseOptions<'_> {
     ParseOptions {
         precision: Precision::Nanosecond,
         arrival: Timestamp(1_772_323_200_000_000_000),
-        instants: None,
+        timestamps: None,
         schema,
         cutoff: None,
         limits: LineLimits::default(),
         map: None,
-        admitted: None,
+        permit: None,
     }
 }
 
@@ -102,25 +104,25 @@ fn parse(bencher: Bencher<'_, '_>, mut parser: Parser, bodies: &[Vec<u8>], lines
         .bench_local(body);
 }
 
-/// Bodies of 5,000 lines, every series known: the fleet's every day.
+/// Bodies of 5,000 lines with every series cached. This is the typical workload.
 #[divan::bench]
 fn bulk(bencher: Bencher<'_, '_>) {
     parse(bencher, Parser::new(), &bodies(LINES, BODIES), LINES);
 }
 
-/// The same of more devices than a parser remembers: hardly a series is known.
+/// Like `bulk`, but with more devices than the series cache holds, so almost every lookup misses.
 #[divan::bench]
 fn bulk_large_fleet(bencher: Bencher<'_, '_>) {
-    parse(bencher, Parser::new(), &bodies_of(300_000, LINES, 60), LINES);
+    parse(bencher, Parser::new(), &bodies_for_devices(300_000, LINES, 60), LINES);
 }
 
-/// The same without the fast path: every line as if it were the first of its kind.
+/// Like `bulk`, but with the fast path disabled.
 #[divan::bench]
 fn bulk_general(bencher: Bencher<'_, '_>) {
     parse(bencher, Parser::without_fast_path(), &bodies(LINES, BODIES), LINES);
 }
 
-/// The same lines with the other crate, down to its fields.
+/// The input of `bulk`, parsed down to field values by `influxdb-line-protocol`.
 #[divan::bench]
 fn bulk_influxdb_line_protocol(bencher: Bencher<'_, '_>) {
     let bodies: Vec<String> = bodies(LINES, BODIES).into_iter().map(|body| String::from_utf8(body).expect("lines are text")).collect();
@@ -136,7 +138,7 @@ fn bulk_influxdb_line_protocol(bencher: Bencher<'_, '_>) {
         .bench_local(body);
 }
 
-/// One line a body, as bare devices send them: what a call costs.
+/// One line per body, as sent by individual devices. Measures the per-call overhead.
 #[divan::bench]
 fn one_line(bencher: Bencher<'_, '_>) {
     parse(bencher, Parser::new(), &bodies(1, 2_000), 1);

@@ -1,8 +1,10 @@
-//! The whole way of a body below HTTP: parse, route, log, sync, commit, apply, as `Ingest::write` shows it.
+//! Benchmarks the write path below HTTP through `Ingest::write`: parse, partition, append, sync,
+//! commit and apply.
 //!
-//! `cargo bench -p ingest --bench write [-- SECONDS [LINES CONNECTIONS]]` prints requests and rows a second and the whole
-//! process's CPU, for the loads of `bench`: one, ten, a hundred and 5,000 lines a request. Its clients cost nothing but
-//! their tasks, so what is left of `bench`'s figures is HTTP and the other process.
+//! `cargo bench -p ingest --bench write [-- SECONDS [LINES CONNECTIONS]]` prints requests per
+//! second, rows per second and process CPU time. It uses the workloads of the `bench` crate: 1, 10,
+//! 100 and 5,000 lines per request. Clients are in-process tasks, so the difference from the
+//! results of `bench` is the cost of HTTP and of the client process.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -13,7 +15,7 @@ use cluster::{Cluster, ClusterOptions};
 use ingest::request::WriteRequest;
 use ingest::{Ingest, IngestOptions};
 use model::Timestamp;
-use simulator::{Fleet, FleetOptions, KindName};
+use simulator::{DeviceKind, Fleet, FleetOptions};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -32,8 +34,9 @@ fn main() {
     println!("|--:|--:|--:|--:|--:|--:|--:|--:|");
     for (lines, connections) in loads {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("a runtime");
-        // Beside the sources: a temporary folder may be memory, which syncs at once.
-        let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+        // Use the target directory because the system temporary directory may be a tmpfs, where
+        // fsync is free.
+        let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory");
         runtime.block_on(run(dir.path(), lines, connections, duration));
     }
 }
@@ -42,8 +45,8 @@ async fn run(dir: &std::path::Path, lines: usize, connections: usize, duration: 
     let clock: cluster::Clock = Arc::new(|| Timestamp(NOW));
     let cluster = Cluster::start(ClusterOptions {
         shards: 2,
-        last_rows_bytes: 64 << 20,
-        ..ClusterOptions::alone("bench", dir.join("node"), clock.clone(), 1)
+        last_cache_bytes: 64 << 20,
+        ..ClusterOptions::standalone("bench", dir.join("node"), clock.clone(), 1)
     })
     .await
     .expect("the node starts");
@@ -53,27 +56,28 @@ async fn run(dir: &std::path::Path, lines: usize, connections: usize, duration: 
         max_line_bytes: 1 << 20,
         max_in_flight_bytes: 256 << 20,
         clock,
-        origin: 1,
+        producer_id: 1,
     };
     let ingest = Ingest::new(cluster.clone(), options);
-    let request = Arc::new(WriteRequest::read("/api/v2/write", "bucket=bench").expect("a path for writes").expect("a good request"));
-    // As many lines as a million rows have, sent again and again: what is stored does not change what storing costs.
+    let request = Arc::new(WriteRequest::parse("/api/v2/write", "bucket=bench").expect("a write endpoint").expect("valid parameters"));
+    // Generate up to a million rows and send them repeatedly. The cost of a write does not depend
+    // on what is already stored.
     let bodies: Arc<Vec<Bytes>> = Arc::new(bodies(lines, (1_000_000 / lines).min(200_000)));
-    let mut admitted = ingest.admission().admit(0).expect("nothing is in flight");
-    ingest.write(&request, bodies[0].clone(), None, &mut admitted).await.expect("the tables are agreed");
-    drop(admitted);
+    let mut permit = ingest.admission().admit(0).expect("nothing is in flight");
+    ingest.write(&request, bodies[0].clone(), None, &mut permit).await.expect("failed to create the tables");
+    drop(permit);
     let next = Arc::new(AtomicUsize::new(0));
-    let (began, cpu) = (Instant::now(), cpu_seconds());
+    let (started, cpu) = (Instant::now(), cpu_seconds());
     let writers: Vec<_> = (0..connections)
         .map(|_| {
             let (ingest, request, bodies, next) = (ingest.clone(), request.clone(), bodies.clone(), next.clone());
             tokio::spawn(async move {
                 let mut latencies = Vec::new();
-                while began.elapsed() < duration {
+                while started.elapsed() < duration {
                     let body = bodies[next.fetch_add(1, Relaxed) % bodies.len()].clone();
                     let sent = Instant::now();
-                    let mut admitted = ingest.admission().admit(0).expect("there is room");
-                    assert!(ingest.write(&request, body, None, &mut admitted).await.expect("an answer").stored);
+                    let mut permit = ingest.admission().admit(0).expect("within the admission limit");
+                    assert!(ingest.write(&request, body, None, &mut permit).await.expect("a response").stored);
                     latencies.push(sent.elapsed());
                 }
                 latencies
@@ -84,27 +88,27 @@ async fn run(dir: &std::path::Path, lines: usize, connections: usize, duration: 
     for writer in writers {
         latencies.extend(writer.await.expect("no panic"));
     }
-    let (elapsed, cpu) = (began.elapsed().as_secs_f64(), cpu_seconds() - cpu);
+    let (elapsed, cpu) = (started.elapsed().as_secs_f64(), cpu_seconds() - cpu);
     latencies.sort_unstable();
     let requests = latencies.len() as f64;
-    let at = |part: f64| latencies[((requests - 1.0) * part) as usize].as_secs_f64() * 1e3;
+    let quantile_ms = |quantile: f64| latencies[((requests - 1.0) * quantile) as usize].as_secs_f64() * 1e3;
     println!(
         "| {lines} | {connections} | {:.0} | {:.0} | {:.1} | {:.3} | {:.2} | {:.2} |",
         requests / elapsed,
         requests * lines as f64 / elapsed,
         cpu * 1e6 / requests,
         cpu * 1e6 / (requests * lines as f64),
-        at(0.5),
-        at(0.99),
+        quantile_ms(0.5),
+        quantile_ms(0.99),
     );
     cluster.shutdown().await;
 }
 
-/// Phones and watches.
+/// Generates `count` bodies of phone and watch data.
 fn bodies(lines: usize, count: usize) -> Vec<Bytes> {
     let mut fleet = Fleet::new(FleetOptions {
         devices: DEVICES,
-        kinds: vec![KindName::Phone, KindName::Watch],
+        kinds: vec![DeviceKind::Phone, DeviceKind::Watch],
         points: None,
         interval_ns: 10_000_000_000,
         start_ns: NOW,
@@ -115,13 +119,13 @@ fn bodies(lines: usize, count: usize) -> Vec<Bytes> {
     });
     let body = |_| {
         let mut body = Vec::new();
-        (0..lines).for_each(|_| assert!(fleet.next_line(&mut body).is_some(), "the fleet goes on for ever"));
+        (0..lines).for_each(|_| assert!(fleet.next_line(&mut body).is_some(), "the fleet is unbounded"));
         body.into()
     };
     (0..count).map(body).collect()
 }
 
-/// CPU time of this process, in ticks of 10 ms.
+/// Returns the CPU time of this process in seconds, with a resolution of 10 ms.
 fn cpu_seconds() -> f64 {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
     let fields: Vec<&str> = stat.rsplit_once(')').map_or("", |(_, rest)| rest).split_whitespace().collect();

@@ -1,9 +1,10 @@
-//! How many bytes of bodies may be in flight, and the refusal beyond.
+//! Admission control: limits the total size of request bodies in flight.
 //!
-//! A body counts from the moment its bytes arrive (inflated where it is compressed) until its answer is known, and so do the
-//! values that it becomes, where they are so many that they may be far larger than its text. What does
-//! not fit is refused at once and never waits here: a queue in front of a full server makes its answers late, and late
-//! answers are retried. One body alone may always go up to the limit of a body.
+//! A body is charged from the moment its bytes arrive (after decompression) until its outcome is
+//! known. Parsed values are charged too when they may be much larger than the text. Requests over
+//! the limit are rejected immediately, never queued: a queue in front of an overloaded server
+//! delays responses, and late responses cause retries. A body that is alone in flight is always
+//! admitted, up to the body size limit.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -11,105 +12,119 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use crate::error::Error;
 
-/// Bodies grow in steps of this many bytes, so that a large one does not touch the shared count at each piece.
+/// Reservations grow in multiples of this size, so that a large body does not update the shared
+/// counter for every chunk.
 const STEP_BYTES: u64 = 64 * 1024;
 
-/// The bound, and what is in flight.
+/// Tracks the bytes in flight against a limit. Clones share the same counter.
 #[derive(Clone, Debug)]
-pub struct Admission {
-    shared: Arc<Shared>,
+pub struct AdmissionController {
+    state: Arc<AdmissionState>,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct AdmissionState {
     in_flight: AtomicU64,
     limit: u64,
 }
 
-impl Admission {
-    /// Lets in `limit` bytes at a time.
-    pub fn new(limit: u64) -> Admission {
-        Admission { shared: Arc::new(Shared { in_flight: AtomicU64::new(0), limit }) }
+impl AdmissionController {
+    /// Creates a controller that admits up to `limit` bytes at a time.
+    pub fn new(limit: u64) -> AdmissionController {
+        AdmissionController { state: Arc::new(AdmissionState { in_flight: AtomicU64::new(0), limit }) }
     }
 
-    /// Bytes in flight now.
+    /// Returns the number of bytes currently in flight.
     pub fn in_flight(&self) -> u64 {
-        self.shared.in_flight.load(Relaxed)
+        self.state.in_flight.load(Relaxed)
     }
 
-    /// Whether more than half of the room is taken. The rest is not for bodies that would only wait in it.
+    /// Returns whether more than half of the limit is in use. The remainder is not given to bodies
+    /// that would only wait for a stalled shard.
     pub(crate) fn is_half_full(&self) -> bool {
-        self.in_flight() > self.shared.limit / 2
+        self.in_flight() > self.state.limit / 2
     }
 
-    /// Lets in a body that says it has `announced` bytes (0 where it does not say). The announcement alone takes no room:
-    /// a client that announces much and sends nothing must not keep others out.
-    pub fn admit(&self, announced: u64) -> Result<Admitted, Error> {
+    /// Admits a body with a declared length of `declared_len` bytes (0 if unknown).
+    ///
+    /// The declared length is checked but not reserved, so a client that declares a large body and
+    /// sends nothing cannot lock out others.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Overloaded`] if the body would not fit alongside those in flight.
+    pub fn admit(&self, declared_len: u64) -> Result<AdmissionPermit, Error> {
         let in_flight = self.in_flight();
-        if in_flight > 0 && in_flight.saturating_add(announced) > self.shared.limit {
-            return Err(self.refusal());
+        if in_flight > 0 && in_flight.saturating_add(declared_len) > self.state.limit {
+            return Err(self.overloaded_error());
         }
-        Ok(self.share())
+        Ok(self.empty_permit())
     }
 
-    /// A share that holds nothing yet, of something whose size nobody has said.
-    pub fn share(&self) -> Admitted {
-        Admitted { admission: self.clone(), held: Cell::new(0) }
+    /// Returns an empty permit without checking the limit, for data of unknown size.
+    pub fn empty_permit(&self) -> AdmissionPermit {
+        AdmissionPermit { admission: self.clone(), reserved: Cell::new(0) }
     }
 
-    fn refusal(&self) -> Error {
-        Error::Overloaded { limit: self.shared.limit }
+    fn overloaded_error(&self) -> Error {
+        Error::Overloaded { limit: self.state.limit }
     }
 }
 
-/// One body's share; given back when dropped.
+/// The bytes reserved for one body. They are released on drop.
 #[derive(Debug)]
-pub struct Admitted {
-    admission: Admission,
-    /// A cell: the parser makes it larger, and has it with its options.
-    held: Cell<u64>,
+pub struct AdmissionPermit {
+    admission: AdmissionController,
+    /// A `Cell` because the parser grows the reservation through a shared reference in its options.
+    reserved: Cell<u64>,
 }
 
-impl Admitted {
-    /// Makes the share at least `bytes`.
-    pub fn hold(&self, bytes: u64) -> Result<(), Error> {
-        let held = self.held.get();
-        if bytes <= held {
+impl AdmissionPermit {
+    /// Grows the reservation to at least `bytes`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Overloaded`] if the limit is exceeded while other bodies are in flight. The
+    /// bytes remain reserved until the permit is dropped.
+    pub fn reserve(&self, bytes: u64) -> Result<(), Error> {
+        let reserved = self.reserved.get();
+        if bytes <= reserved {
             return Ok(());
         }
-        let grown = if held == 0 { bytes } else { bytes.next_multiple_of(STEP_BYTES) };
-        let more = grown - held;
-        let before = self.admission.shared.in_flight.fetch_add(more, Relaxed);
-        self.held.set(grown);
-        let others = (before + more).saturating_sub(grown);
-        if others > 0 && before + more > self.admission.shared.limit {
-            return Err(self.admission.refusal());
+        let new_reserved = if reserved == 0 { bytes } else { bytes.next_multiple_of(STEP_BYTES) };
+        let additional = new_reserved - reserved;
+        let before = self.admission.state.in_flight.fetch_add(additional, Relaxed);
+        self.reserved.set(new_reserved);
+        let others = (before + additional).saturating_sub(new_reserved);
+        if others > 0 && before + additional > self.admission.state.limit {
+            return Err(self.admission.overloaded_error());
         }
         Ok(())
     }
 
-    /// Makes the share larger by `bytes`.
-    pub(crate) fn hold_more(&self, bytes: u64) -> Result<(), Error> {
-        self.hold(self.held.get().saturating_add(bytes))
+    /// Grows the reservation by `bytes`.
+    pub(crate) fn reserve_more(&self, bytes: u64) -> Result<(), Error> {
+        self.reserve(self.reserved.get().saturating_add(bytes))
     }
 
-    /// Gives back what is beyond `bytes`, except for a step: that much is not worth touching what all share.
-    pub(crate) fn give_back_beyond(&self, bytes: u64) {
-        if let Some(more) = self.held.get().checked_sub(bytes).filter(|more| *more >= STEP_BYTES) {
-            self.admission.shared.in_flight.fetch_sub(more, Relaxed);
-            self.held.set(bytes);
+    /// Shrinks the reservation to `bytes`. An excess below `STEP_BYTES` is kept because it is not
+    /// worth an update of the shared counter.
+    pub(crate) fn shrink_to(&self, bytes: u64) {
+        if let Some(excess) = self.reserved.get().checked_sub(bytes).filter(|excess| *excess >= STEP_BYTES) {
+            self.admission.state.in_flight.fetch_sub(excess, Relaxed);
+            self.reserved.set(bytes);
         }
     }
 
-    /// The whole share, for somebody else to hold; this one has nothing then.
-    pub fn take(&mut self) -> Admitted {
-        Admitted { admission: self.admission.clone(), held: Cell::new(self.held.take()) }
+    /// Moves the reservation into a new permit and leaves this one empty.
+    pub fn take(&mut self) -> AdmissionPermit {
+        AdmissionPermit { admission: self.admission.clone(), reserved: Cell::new(self.reserved.take()) }
     }
 }
 
-impl Drop for Admitted {
+impl Drop for AdmissionPermit {
     fn drop(&mut self) {
-        self.admission.shared.in_flight.fetch_sub(self.held.get(), Relaxed);
+        self.admission.state.in_flight.fetch_sub(self.reserved.get(), Relaxed);
     }
 }
 
@@ -118,65 +133,65 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_are_given_back_when_the_answer_is_known() {
-        let admission = Admission::new(100);
-        let one = admission.admit(60).unwrap();
-        one.hold(60).unwrap();
+    fn dropping_a_permit_releases_its_bytes() {
+        let admission = AdmissionController::new(100);
+        let permit = admission.admit(60).unwrap();
+        permit.reserve(60).unwrap();
         assert_eq!(admission.in_flight(), 60);
         assert!(matches!(admission.admit(41), Err(Error::Overloaded { limit: 100 })));
         let other = admission.admit(40).unwrap();
-        other.hold(40).unwrap();
-        drop(one);
+        other.reserve(40).unwrap();
+        drop(permit);
         assert_eq!(admission.in_flight(), 40);
         drop(other);
         assert_eq!(admission.in_flight(), 0);
     }
 
     #[test]
-    fn a_share_grows_shrinks_and_changes_hands() {
-        let admission = Admission::new(10 * STEP_BYTES);
-        let mut one = admission.admit(0).unwrap();
-        one.hold(100).unwrap();
-        one.hold_more(2 * STEP_BYTES).unwrap();
+    fn permit_can_grow_shrink_and_be_transferred() {
+        let admission = AdmissionController::new(10 * STEP_BYTES);
+        let mut permit = admission.admit(0).unwrap();
+        permit.reserve(100).unwrap();
+        permit.reserve_more(2 * STEP_BYTES).unwrap();
         assert_eq!(admission.in_flight(), 3 * STEP_BYTES);
-        one.give_back_beyond(3 * STEP_BYTES - 1);
+        permit.shrink_to(3 * STEP_BYTES - 1);
         assert_eq!(admission.in_flight(), 3 * STEP_BYTES);
-        one.give_back_beyond(100);
+        permit.shrink_to(100);
         assert_eq!(admission.in_flight(), 100);
-        let other = one.take();
-        drop(one);
+        let other = permit.take();
+        drop(permit);
         assert_eq!(admission.in_flight(), 100);
         drop(other);
         assert_eq!(admission.in_flight(), 0);
     }
 
     #[test]
-    fn an_announcement_takes_no_room() {
-        let admission = Admission::new(100);
+    fn declared_length_reserves_nothing() {
+        let admission = AdmissionController::new(100);
         let silent = admission.admit(100).unwrap();
         let sending = admission.admit(100).unwrap();
-        sending.hold(100).unwrap();
+        sending.reserve(100).unwrap();
         drop(silent);
         assert_eq!(admission.in_flight(), 100);
     }
 
     #[test]
-    fn a_body_that_grows_past_the_bound_is_refused_and_gives_everything_back() {
-        let admission = Admission::new(3 * STEP_BYTES);
-        let one = admission.admit(0).unwrap();
-        one.hold(2 * STEP_BYTES).unwrap();
+    fn body_growing_past_the_limit_is_rejected_and_fully_released() {
+        let admission = AdmissionController::new(3 * STEP_BYTES);
+        let permit = admission.admit(0).unwrap();
+        permit.reserve(2 * STEP_BYTES).unwrap();
         let other = admission.admit(0).unwrap();
-        other.hold(10).unwrap();
-        assert!(other.hold(2 * STEP_BYTES).is_err());
+        other.reserve(10).unwrap();
+        assert!(other.reserve(2 * STEP_BYTES).is_err());
         drop(other);
         assert_eq!(admission.in_flight(), 2 * STEP_BYTES);
     }
 
     #[test]
-    fn one_body_alone_is_let_in_whatever_its_size() {
-        let admission = Admission::new(10);
-        let one = admission.admit(1_000).unwrap();
-        one.hold(1_000).unwrap();
+    fn single_body_is_admitted_regardless_of_size() {
+        let admission = AdmissionController::new(10);
+        let permit = admission.admit(1_000).unwrap();
+        permit.reserve(1_000).unwrap();
         assert!(admission.admit(0).is_err());
     }
 }

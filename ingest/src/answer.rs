@@ -1,48 +1,52 @@
-//! The words of errors, to the letter: clients decide by them what they throw away.
+//! JSON error bodies. The exact wording matters, because clients use it to decide whether to drop
+//! or retry points.
 //!
-//! One JSON body for everybody, but for QuestDB's clients, of which one shows raw JSON at any key beyond four. What differs
-//! between dialects is the sentence in `error`: InfluxDB 1's on `/write?db=`, two fixed phrases on v2 and v3.
+//! All dialects share one body format, except QuestDB: one of its clients displays raw JSON if
+//! there are more than its four keys. Only the `error` text differs between the others.
+//! `/write?db=` uses the wording of InfluxDB 1, and the v2 and v3 endpoints use two fixed phrases.
 
 use std::borrow::Cow;
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 use serde::Serialize;
 
-use crate::line_protocol::{RefusedKind, RefusedLine};
+use crate::line_protocol::{RejectedLine, RejectionKind};
 use crate::request::Dialect;
 use crate::request_id::RequestId;
-use crate::write::Written;
+use crate::write::WriteSummary;
 
-/// `error` where some lines are stored and others refused; clients of InfluxDB 2 and 3 know this phrase.
-const PARTIAL: &str = "partial write of line protocol occurred";
-/// `error` where lines are refused and nothing is stored.
-const NOTHING: &str = "parsing failed for write_lp endpoint";
+/// Value of `error` when some lines were stored and others rejected. InfluxDB 2 and 3 clients match
+/// this phrase.
+const PARTIAL_WRITE: &str = "partial write of line protocol occurred";
+/// Value of `error` when lines were rejected and nothing was stored.
+const NOTHING_STORED: &str = "parsing failed for write_lp endpoint";
 
-/// Where InfluxDB 1 repeats `error`: of a refused write aioinflux tells its users nothing else.
+/// Header in which InfluxDB 1 repeats `error`. It is the only detail that aioinflux reports for a
+/// rejected write.
 const ERROR_HEADER: HeaderName = HeaderName::from_static("x-influxdb-error");
-/// So much of it stands there, as in InfluxDB 1.
+/// Maximum length of the header value, as in InfluxDB 1.
 const ERROR_HEADER_BYTES: usize = 1024;
 
 #[derive(Serialize)]
-struct Body<'a> {
+struct ErrorBody<'a> {
     code: &'a str,
     message: &'a str,
     error: &'a str,
     line: usize,
     #[serde(rename = "errorId")]
     error_id: &'a str,
-    data: Vec<BadLine<'a>>,
+    data: Vec<LineErrorEntry<'a>>,
 }
 
 #[derive(Serialize)]
-struct BadLine<'a> {
+struct LineErrorEntry<'a> {
     line_number: usize,
     original_line: &'a str,
     error_message: &'a str,
 }
 
 #[derive(Serialize)]
-struct QuestDbBody<'a> {
+struct QuestDbErrorBody<'a> {
     code: &'a str,
     message: &'a str,
     line: usize,
@@ -50,75 +54,84 @@ struct QuestDbBody<'a> {
     error_id: &'a str,
 }
 
-/// The body of an answer about a whole request; `line` is 0 as no line is to blame.
-pub fn whole_request(dialect: Dialect, code: &str, message: &str, id: RequestId) -> Vec<u8> {
-    body(dialect, Body { code, message, error: message, line: 0, error_id: id.as_str(), data: Vec::new() })
+/// Returns the body for an error that concerns the whole request. `line` is 0 because no particular
+/// line caused it.
+pub fn request_error_body(dialect: Dialect, code: &str, message: &str, id: RequestId) -> Vec<u8> {
+    body(dialect, ErrorBody { code, message, error: message, line: 0, error_id: id.as_str(), data: Vec::new() })
 }
 
-/// Repeats `error` in a header, for clients of InfluxDB 1 alone. A header is one line of ASCII: any other letter becomes a `?`.
-pub fn repeat_in_header(headers: &mut HeaderMap, dialect: Dialect, error: &str) {
+/// Copies `error` into the `X-Influxdb-Error` header if the dialect is InfluxDB 1. Characters other
+/// than printable ASCII are replaced with `?`.
+pub fn set_error_header(headers: &mut HeaderMap, dialect: Dialect, error: &str) {
     if dialect == Dialect::InfluxV1 {
-        let plain = |letter: char| if matches!(letter, ' '..='~') { letter } else { '?' };
-        let text: String = error.chars().take(ERROR_HEADER_BYTES).map(plain).collect();
-        headers.insert(ERROR_HEADER, HeaderValue::from_str(&text).expect("visible ASCII is fine in a header"));
+        let sanitize = |c: char| if matches!(c, ' '..='~') { c } else { '?' };
+        let text: String = error.chars().take(ERROR_HEADER_BYTES).map(sanitize).collect();
+        headers.insert(ERROR_HEADER, HeaderValue::from_str(&text).expect("printable ASCII is a valid header value"));
     }
 }
 
-/// The body of an answer that refuses lines, and its `error`.
-pub(crate) fn refused_lines(dialect: Dialect, accept_partial: bool, written: &Written, id: RequestId) -> (Vec<u8>, Cow<'static, str>) {
-    let first = written.refused.first().expect("an answer that refuses lines names the first");
-    let message = message(accept_partial, written, first);
+/// Returns the body for a write with rejected lines, and the value of its `error` key.
+pub(crate) fn rejected_lines_body(
+    dialect: Dialect,
+    accept_partial: bool,
+    summary: &WriteSummary,
+    id: RequestId,
+) -> (Vec<u8>, Cow<'static, str>) {
+    let first = summary.rejected.first().expect("at least one line was rejected");
+    let message = summary_message(accept_partial, summary, first);
     let error: Cow<'static, str> = match dialect {
-        Dialect::InfluxV1 => influx_v1_sentence(written, first).into(),
-        _ if written.stored => PARTIAL.into(),
-        _ => NOTHING.into(),
+        Dialect::InfluxV1 => influx_v1_error(summary, first).into(),
+        _ if summary.stored => PARTIAL_WRITE.into(),
+        _ => NOTHING_STORED.into(),
     };
-    let data = written
-        .refused
+    let data = summary
+        .rejected
         .iter()
-        .map(|line| BadLine { line_number: line.line_number, original_line: &line.original_line, error_message: &line.reason })
+        .map(|line| LineErrorEntry { line_number: line.line_number, original_line: &line.original_line, error_message: &line.reason })
         .collect();
-    let told = Body { code: "invalid", message: &message, error: &error, line: first.line_number, error_id: id.as_str(), data };
-    (body(dialect, told), error)
+    let error_body = ErrorBody { code: "invalid", message: &message, error: &error, line: first.line_number, error_id: id.as_str(), data };
+    (body(dialect, error_body), error)
 }
 
-fn body(dialect: Dialect, body: Body<'_>) -> Vec<u8> {
+fn body(dialect: Dialect, body: ErrorBody<'_>) -> Vec<u8> {
     let text = match dialect {
         Dialect::QuestDb => {
-            let Body { code, message, line, error_id, .. } = body;
-            serde_json::to_vec(&QuestDbBody { code, message, line, error_id })
+            let ErrorBody { code, message, line, error_id, .. } = body;
+            serde_json::to_vec(&QuestDbErrorBody { code, message, line, error_id })
         }
         _ => serde_json::to_vec(&body),
     };
-    text.expect("strings and numbers become JSON")
+    text.expect("strings and numbers serialize to JSON")
 }
 
-fn message(accept_partial: bool, written: &Written, first: &RefusedLine) -> String {
-    let stored = match (written.stored, accept_partial) {
+fn summary_message(accept_partial: bool, summary: &WriteSummary, first: &RejectedLine) -> String {
+    let stored = match (summary.stored, accept_partial) {
         (true, _) => "the others are stored",
         (false, true) => "nothing is stored",
         (false, false) => "nothing is stored by this request because of accept_partial=false",
     };
-    let refused = match written.refused_lines {
+    let rejected = match summary.rejected_count {
         1 => "1 line".to_owned(),
-        many => format!("{many} lines"),
+        count => format!("{count} lines"),
     };
-    format!("{refused} refused, {stored}; line {}: {}", first.line_number, first.reason)
+    format!("{rejected} rejected, {stored}; line {}: {}", first.line_number, first.reason)
 }
 
-/// InfluxDB 1 says `partial write` unless no line could even be parsed; `dropped` counts all refused lines.
-fn influx_v1_sentence(written: &Written, first: &RefusedLine) -> String {
-    let nothing_parsed = !written.stored && written.refused.iter().all(|line| line.kind == RefusedKind::Parse);
+/// Formats `error` like InfluxDB 1, which reports `partial write` unless no line could be parsed.
+/// `dropped` counts all rejected lines.
+fn influx_v1_error(summary: &WriteSummary, first: &RejectedLine) -> String {
+    let nothing_parsed = !summary.stored && summary.rejected.iter().all(|line| line.kind == RejectionKind::Parse);
     let prefix = if nothing_parsed { "" } else { "partial write: " };
-    let (reason, dropped) = (&first.reason, written.refused_lines);
+    let (reason, dropped) = (&first.reason, summary.rejected_count);
     match first.kind {
-        RefusedKind::TypeConflict => format!("{prefix}field type conflict: {reason} dropped={dropped}"),
-        RefusedKind::Parse | RefusedKind::Limit => {
-            // Telegraf takes these words anywhere for an order to make the database and send all again.
+        RejectionKind::TypeConflict => format!("{prefix}field type conflict: {reason} dropped={dropped}"),
+        RejectionKind::Parse | RejectionKind::Limit => {
+            // If this phrase appears anywhere in the error, Telegraf creates the database and
+            // resends the whole batch.
             let line = first.original_line.replace("database not found", "database-not-found");
             format!("{prefix}unable to parse '{line}': {reason} dropped={dropped}")
         }
-        // The words by which influxdb-java knows that the line is lost for good.
-        RefusedKind::Retention => format!("{prefix}points beyond retention policy: {reason} dropped={dropped}"),
+        // influxdb-java treats this phrase as a permanent failure and does not retry.
+        RejectionKind::Retention => format!("{prefix}points beyond retention policy: {reason} dropped={dropped}"),
     }
 }

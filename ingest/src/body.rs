@@ -1,8 +1,9 @@
-//! Reads a body whole, inflating it, within its limits.
+//! Reads and decompresses a request body within its size limits.
 //!
-//! A body that came in one piece is given as that piece, without a copy: most requests of devices are that small. The
-//! limit holds before and after inflation and is checked while bytes come, so a gzip bomb costs at most the limit. What a
-//! body holds is counted by [`Admitted`] as it grows.
+//! A body that arrives in a single chunk is returned without copying, which covers most device
+//! requests. The limit applies both before and after decompression and is checked as bytes arrive,
+//! so a gzip bomb costs at most the limit. The buffer is charged to an [`AdmissionPermit`] as it
+//! grows.
 
 use std::error::Error as StdError;
 use std::io::{self, Write};
@@ -12,206 +13,216 @@ use flate2::write::GzDecoder;
 use http_body_util::BodyExt;
 use hyper::body::Body;
 
-use crate::admission::{Admission, Admitted};
-use crate::error::{Error, cut};
+use crate::admission::{AdmissionController, AdmissionPermit};
+use crate::error::{Error, truncate_for_message};
 
-/// How a body is compressed.
+/// The content encoding of a body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Encoding {
-    /// Not at all.
+    /// Uncompressed.
     Identity,
-    /// One or several gzip members.
+    /// One or more gzip members.
     Gzip,
 }
 
 impl Encoding {
-    /// What `Content-Encoding` says; encodings of encodings are not supported.
-    pub(crate) fn named(header: &str) -> Result<Encoding, Error> {
+    /// Parses a `Content-Encoding` header. Stacked encodings are not supported.
+    pub(crate) fn from_header(header: &str) -> Result<Encoding, Error> {
         let header = header.trim();
-        let is = |name: &&str| header.eq_ignore_ascii_case(name);
-        if ["", "identity"].iter().any(is) {
+        let matches_header = |name: &&str| header.eq_ignore_ascii_case(name);
+        if ["", "identity"].iter().any(matches_header) {
             Ok(Encoding::Identity)
-        } else if ["gzip", "x-gzip"].iter().any(is) {
+        } else if ["gzip", "x-gzip"].iter().any(matches_header) {
             Ok(Encoding::Gzip)
         } else {
-            Err(Error::Encoding { encoding: cut(header) })
+            Err(Error::UnsupportedEncoding { encoding: truncate_for_message(header) })
         }
     }
 }
 
-/// Bytes of a body that asks for something (a statement, a database) rather than bringing points.
+/// Maximum body size of requests other than writes, such as InfluxQL statements and database
+/// definitions.
 const SMALL_BODY_BYTES: u64 = 1 << 20;
-/// Room that is made at once for a body that announces its size; more is made as bytes come. Until they come it is a promise
-/// of the system and takes no memory.
-const FIRST_ROOM_BYTES: usize = 4 << 20;
-/// Inflated bytes after which other tasks of the thread get their turn.
-const BYTES_PER_TURN: usize = 1 << 20;
-/// A compressed byte counts in a turn as so many inflated ones: some cost much and become nothing.
-const BYTES_PER_COMPRESSED: usize = 64;
-/// Compressed bytes that are inflated at a time: at gzip's utmost ratio they become one turn.
-const INFLATE_PIECE_BYTES: usize = 1 << 10;
-/// Members that a gzip body may have, and so many more as it has times so many compressed bytes: each costs a fresh decoder,
-/// and one that holds nothing has 20 bytes. Writers of lines flush members of kilobytes.
-const FREE_MEMBERS: u64 = 1_000;
+/// Maximum initial buffer capacity for a body with a declared length. The buffer grows beyond it as
+/// bytes arrive. Untouched capacity is only virtual memory.
+const MAX_INITIAL_CAPACITY: usize = 4 << 20;
+/// Decompressed bytes after which the task yields to the runtime.
+const BYTES_PER_YIELD: usize = 1 << 20;
+/// Weight of a compressed byte, in decompressed bytes, towards `BYTES_PER_YIELD`. Some input is
+/// expensive to decode but produces no output.
+const COMPRESSED_BYTE_WEIGHT: usize = 64;
+/// Compressed bytes fed to the decoder at a time. At gzip's maximum ratio they expand to
+/// `BYTES_PER_YIELD`.
+const INFLATE_CHUNK_BYTES: usize = 1 << 10;
+/// A gzip body may have this many members, plus one per `BYTES_PER_MEMBER` compressed bytes. Each
+/// member needs a new decoder, and an empty one is only 20 bytes long. Real clients flush members
+/// of several kilobytes.
+const BASE_MAX_MEMBERS: u64 = 1_000;
 const BYTES_PER_MEMBER: u64 = 256;
 
-/// The bytes that a body says it has, if it does; refused where they are beyond the limit.
-pub(crate) fn announced<B: Body>(body: &B, limit: u64) -> Result<Option<u64>, Error> {
+/// Returns the declared length of `body`, if any, or an error if it exceeds `limit`.
+pub(crate) fn declared_length<B: Body>(body: &B, limit: u64) -> Result<Option<u64>, Error> {
     match body.size_hint().exact() {
-        Some(bytes) if bytes > limit => Err(as_sent(limit)),
-        announced => Ok(announced),
+        Some(bytes) if bytes > limit => Err(too_large_as_sent(limit)),
+        declared_len => Ok(declared_len),
     }
 }
 
-/// Reads `body` to its end.
-pub async fn read<B>(body: &mut B, encoding: Encoding, limit: u64, admitted: &mut Admitted) -> Result<Bytes, Error>
+/// Reads and decompresses `body`, charging its bytes to `permit`.
+///
+/// # Errors
+///
+/// Fails if the body exceeds `limit` bytes before or after decompression, is malformed, is
+/// truncated or arrives too slowly, or if the server is overloaded.
+pub async fn read<B>(body: &mut B, encoding: Encoding, limit: u64, permit: &mut AdmissionPermit) -> Result<Bytes, Error>
 where
     B: Body<Data = Bytes> + Unpin,
     B::Error: Into<Box<dyn StdError + Send + Sync>>,
 {
-    let announced = announced(body, limit)?;
+    let declared_len = declared_length(body, limit)?;
     match encoding {
-        Encoding::Identity => plain(body, announced, limit, admitted).await,
-        // Boxed: every plain body would hold its room.
-        Encoding::Gzip => Box::pin(inflated(body, limit, admitted)).await,
+        Encoding::Identity => read_identity(body, declared_len, limit, permit).await,
+        // Box the gzip path to keep the future small for uncompressed bodies.
+        Encoding::Gzip => Box::pin(read_gzip(body, limit, permit)).await,
     }
 }
 
-/// Reads a body that brings no points.
-pub(crate) async fn read_small<B>(body: &mut B, admission: &Admission) -> Result<Bytes, Error>
+/// Reads the body of a request other than a write.
+pub(crate) async fn read_small<B>(body: &mut B, admission: &AdmissionController) -> Result<Bytes, Error>
 where
     B: Body<Data = Bytes> + Unpin,
     B::Error: Into<Box<dyn StdError + Send + Sync>>,
 {
-    let mut admitted = admission.admit(0)?;
-    read(body, Encoding::Identity, SMALL_BODY_BYTES, &mut admitted).await.map_err(|error| match error {
-        Error::TooLarge { limit, .. } => Error::TooLargeToAsk { limit },
+    let mut permit = admission.admit(0)?;
+    read(body, Encoding::Identity, SMALL_BODY_BYTES, &mut permit).await.map_err(|error| match error {
+        Error::BodyTooLarge { limit, .. } => Error::NonWriteBodyTooLarge { limit },
         other => other,
     })
 }
 
-async fn plain<B>(body: &mut B, announced: Option<u64>, limit: u64, admitted: &mut Admitted) -> Result<Bytes, Error>
+async fn read_identity<B>(body: &mut B, declared_len: Option<u64>, limit: u64, permit: &mut AdmissionPermit) -> Result<Bytes, Error>
 where
     B: Body<Data = Bytes> + Unpin,
     B::Error: Into<Box<dyn StdError + Send + Sync>>,
 {
-    let Some(first) = next(body).await? else { return Ok(Bytes::new()) };
-    grow(admitted, first.len(), limit)?;
+    let Some(first) = next_chunk(body).await? else { return Ok(Bytes::new()) };
+    reserve_within_limit(permit, first.len(), limit)?;
     if body.is_end_stream() {
         return Ok(first);
     }
-    let room = announced.map_or(first.len() * 2, |bytes| bytes as usize).min(FIRST_ROOM_BYTES.max(first.len()));
-    let mut whole = Vec::with_capacity(room);
-    whole.extend_from_slice(&first);
+    let capacity = declared_len.map_or(first.len() * 2, |bytes| bytes as usize).min(MAX_INITIAL_CAPACITY.max(first.len()));
+    let mut buffer = Vec::with_capacity(capacity);
+    buffer.extend_from_slice(&first);
     drop(first);
-    while let Some(piece) = next(body).await? {
-        grow(admitted, whole.len() + piece.len(), limit)?;
-        whole.extend_from_slice(&piece);
+    while let Some(chunk) = next_chunk(body).await? {
+        reserve_within_limit(permit, buffer.len() + chunk.len(), limit)?;
+        buffer.extend_from_slice(&chunk);
     }
-    Ok(whole.into())
+    Ok(buffer.into())
 }
 
-fn grow(admitted: &mut Admitted, bytes: usize, limit: u64) -> Result<(), Error> {
+fn reserve_within_limit(permit: &mut AdmissionPermit, bytes: usize, limit: u64) -> Result<(), Error> {
     if bytes as u64 > limit {
-        return Err(as_sent(limit));
+        return Err(too_large_as_sent(limit));
     }
-    admitted.hold(bytes as u64)
+    permit.reserve(bytes as u64)
 }
 
-async fn inflated<B>(body: &mut B, limit: u64, admitted: &mut Admitted) -> Result<Bytes, Error>
+async fn read_gzip<B>(body: &mut B, limit: u64, permit: &mut AdmissionPermit) -> Result<Bytes, Error>
 where
     B: Body<Data = Bytes> + Unpin,
     B::Error: Into<Box<dyn StdError + Send + Sync>>,
 {
-    let mut members = Members::new(Inflated { bytes: Vec::new(), limit, admitted, refusal: None });
-    let mut sent = 0;
-    let mut turn = 0;
-    while let Some(piece) = next(body).await? {
-        sent += piece.len() as u64;
-        if sent > limit {
-            return Err(as_sent(limit));
+    let mut members = MultiMemberDecoder::new(LimitedBuffer { bytes: Vec::new(), limit, permit, limit_error: None });
+    let mut received = 0;
+    let mut work_since_yield = 0;
+    while let Some(chunk) = next_chunk(body).await? {
+        received += chunk.len() as u64;
+        if received > limit {
+            return Err(too_large_as_sent(limit));
         }
-        for small in piece.chunks(INFLATE_PIECE_BYTES) {
-            let before = members.inflated();
-            if let Err(error) = members.write_all(small, sent) {
-                return Err(why_not(members.refusal(), &error));
+        for slice in chunk.chunks(INFLATE_CHUNK_BYTES) {
+            let before = members.output_len();
+            if let Err(error) = members.write_all(slice, received) {
+                return Err(gzip_error(members.take_limit_error(), &error));
             }
-            turn += members.inflated() - before + small.len() * BYTES_PER_COMPRESSED;
-            if turn >= BYTES_PER_TURN {
-                turn = 0;
+            work_since_yield += members.output_len() - before + slice.len() * COMPRESSED_BYTE_WEIGHT;
+            if work_since_yield >= BYTES_PER_YIELD {
+                work_since_yield = 0;
                 tokio::task::yield_now().await;
             }
         }
     }
-    if sent == 0 {
+    if received == 0 {
         return Ok(Bytes::new());
     }
     members.finish().map(Bytes::from)
 }
 
-/// The gzip members of a body, one after the other into one text.
-struct Members<'a> {
-    /// Of the member at hand; `None` only between two.
-    decoder: Option<GzDecoder<Inflated<'a>>>,
-    /// How many there are.
+/// Decodes consecutive gzip members into one buffer.
+struct MultiMemberDecoder<'a> {
+    /// Decoder of the current member. It is `None` only while switching members.
+    decoder: Option<GzDecoder<LimitedBuffer<'a>>>,
+    /// Number of members seen so far.
     count: u64,
 }
 
-impl<'a> Members<'a> {
-    fn new(text: Inflated<'a>) -> Members<'a> {
-        Members { decoder: Some(GzDecoder::new(text)), count: 1 }
+impl<'a> MultiMemberDecoder<'a> {
+    fn new(output: LimitedBuffer<'a>) -> MultiMemberDecoder<'a> {
+        MultiMemberDecoder { decoder: Some(GzDecoder::new(output)), count: 1 }
     }
 
-    fn decoder(&mut self) -> &mut GzDecoder<Inflated<'a>> {
-        self.decoder.as_mut().expect("there is one but between two members")
+    fn decoder(&mut self) -> &mut GzDecoder<LimitedBuffer<'a>> {
+        self.decoder.as_mut().expect("the decoder is only absent between members")
     }
 
-    fn inflated(&mut self) -> usize {
+    fn output_len(&mut self) -> usize {
         self.decoder().get_ref().bytes.len()
     }
 
-    fn refusal(&mut self) -> Option<Error> {
-        self.decoder().get_mut().refusal.take()
+    fn take_limit_error(&mut self) -> Option<Error> {
+        self.decoder().get_mut().limit_error.take()
     }
 
-    /// Inflates the next bytes of a body of which `sent` have come.
-    fn write_all(&mut self, mut bytes: &[u8], sent: u64) -> io::Result<()> {
+    /// Decompresses the next `bytes`. `received` is the total number of compressed bytes received
+    /// so far.
+    fn write_all(&mut self, mut bytes: &[u8], received: u64) -> io::Result<()> {
         while !bytes.is_empty() {
             match self.decoder().write(bytes)? {
-                // The member has ended; what is left is another.
-                0 => self.next_member(sent)?,
-                taken => bytes = &bytes[taken..],
+                // The member has ended, and the remaining bytes start another one.
+                0 => self.next_member(received)?,
+                consumed => bytes = &bytes[consumed..],
             }
         }
         Ok(())
     }
 
-    fn next_member(&mut self, sent: u64) -> io::Result<()> {
+    fn next_member(&mut self, received: u64) -> io::Result<()> {
         self.decoder().try_finish()?;
         self.count += 1;
-        if self.count > FREE_MEMBERS + sent / BYTES_PER_MEMBER {
+        if self.count > BASE_MAX_MEMBERS + received / BYTES_PER_MEMBER {
             let limit =
-                format!("more than {FREE_MEMBERS} members and one for every {BYTES_PER_MEMBER} bytes (limit max_gzip_members, fixed)");
+                format!("more than {BASE_MAX_MEMBERS} members and one for every {BYTES_PER_MEMBER} bytes (limit max_gzip_members, fixed)");
             return Err(io::Error::other(limit));
         }
-        let text = self.decoder.take().expect("there is one but between two members").finish()?;
-        self.decoder = Some(GzDecoder::new(text));
+        let output = self.decoder.take().expect("the decoder is only absent between members").finish()?;
+        self.decoder = Some(GzDecoder::new(output));
         Ok(())
     }
 
     fn finish(mut self) -> Result<Vec<u8>, Error> {
         if let Err(error) = self.decoder().try_finish() {
-            return Err(why_not(self.refusal(), &error));
+            return Err(gzip_error(self.take_limit_error(), &error));
         }
         Ok(std::mem::take(&mut self.decoder().get_mut().bytes))
     }
 }
 
-fn why_not(refusal: Option<Error>, error: &io::Error) -> Error {
-    refusal.unwrap_or_else(|| Error::BadBody { why: format!("gzip: {error}") })
+fn gzip_error(limit_error: Option<Error>, error: &io::Error) -> Error {
+    limit_error.unwrap_or_else(|| Error::InvalidBody { reason: format!("gzip: {error}") })
 }
 
-async fn next<B>(body: &mut B) -> Result<Option<Bytes>, Error>
+async fn next_chunk<B>(body: &mut B) -> Result<Option<Bytes>, Error>
 where
     B: Body<Data = Bytes> + Unpin,
     B::Error: Into<Box<dyn StdError + Send + Sync>>,
@@ -220,55 +231,58 @@ where
         match body.frame().await {
             None => return Ok(None),
             Some(Ok(frame)) => {
-                // Trailers say nothing about points.
+                // Ignore trailers.
                 if let Ok(data) = frame.into_data() {
                     return Ok(Some(data));
                 }
             }
             Some(Err(error)) => {
                 let error: Box<dyn StdError + Send + Sync> = error.into();
-                return Err(broken_off(&*error));
+                return Err(classify_read_error(&*error));
             }
         }
     }
 }
 
-fn broken_off(error: &(dyn StdError + 'static)) -> Error {
+fn classify_read_error(error: &(dyn StdError + 'static)) -> Error {
     let mut cause = Some(error);
     while let Some(error) = cause {
         match error.downcast_ref::<io::Error>().map(io::Error::kind) {
-            Some(io::ErrorKind::TimedOut) => return Error::SlowBody,
-            // Chunks that are none.
-            Some(io::ErrorKind::InvalidInput | io::ErrorKind::InvalidData) => return Error::BadBody { why: error.to_string() },
+            Some(io::ErrorKind::TimedOut) => return Error::BodyTimeout,
+            // Malformed chunked encoding.
+            Some(io::ErrorKind::InvalidInput | io::ErrorKind::InvalidData) => return Error::InvalidBody { reason: error.to_string() },
             _ => cause = error.source(),
         }
     }
-    Error::BrokenOff { why: error.to_string() }
+    Error::IncompleteBody { reason: error.to_string() }
 }
 
-fn as_sent(limit: u64) -> Error {
-    Error::TooLarge { limit, when: "as sent" }
+fn too_large_as_sent(limit: u64) -> Error {
+    Error::BodyTooLarge { limit, stage: "as sent" }
 }
 
-/// Takes what the decoder gives, up to the limit.
-struct Inflated<'a> {
+/// Output buffer of the decoder. It enforces the size limit and admission control.
+struct LimitedBuffer<'a> {
     bytes: Vec<u8>,
     limit: u64,
-    admitted: &'a mut Admitted,
-    refusal: Option<Error>,
+    permit: &'a mut AdmissionPermit,
+    limit_error: Option<Error>,
 }
 
-impl Write for Inflated<'_> {
-    fn write(&mut self, piece: &[u8]) -> io::Result<usize> {
-        let size = (self.bytes.len() + piece.len()) as u64;
-        let held =
-            if size > self.limit { Err(Error::TooLarge { limit: self.limit, when: "when inflated" }) } else { self.admitted.hold(size) };
-        if let Err(refusal) = held {
-            self.refusal = Some(refusal);
-            return Err(io::Error::other("no room"));
+impl Write for LimitedBuffer<'_> {
+    fn write(&mut self, chunk: &[u8]) -> io::Result<usize> {
+        let size = (self.bytes.len() + chunk.len()) as u64;
+        let reserved = if size > self.limit {
+            Err(Error::BodyTooLarge { limit: self.limit, stage: "when inflated" })
+        } else {
+            self.permit.reserve(size)
+        };
+        if let Err(limit_error) = reserved {
+            self.limit_error = Some(limit_error);
+            return Err(io::Error::other("size or admission limit exceeded"));
         }
-        self.bytes.extend_from_slice(piece);
-        Ok(piece.len())
+        self.bytes.extend_from_slice(chunk);
+        Ok(chunk.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -294,75 +308,76 @@ mod tests {
         encoder.finish().unwrap()
     }
 
-    fn pieces(bytes: &[u8], size: usize) -> impl Body<Data = Bytes, Error = io::Error> + Unpin {
-        let pieces: VecDeque<_> = bytes.chunks(size).map(|c| Ok(Frame::data(Bytes::copy_from_slice(c)))).collect();
-        StreamBody::new(stream::iter(pieces))
+    fn chunks(bytes: &[u8], size: usize) -> impl Body<Data = Bytes, Error = io::Error> + Unpin {
+        let chunks: VecDeque<_> = bytes.chunks(size).map(|c| Ok(Frame::data(Bytes::copy_from_slice(c)))).collect();
+        StreamBody::new(stream::iter(chunks))
     }
 
-    async fn read_pieces(bytes: &[u8], size: usize, encoding: Encoding, limit: u64) -> Result<Bytes, Error> {
-        let mut admitted = Admission::new(1 << 30).admit(0).unwrap();
-        read(&mut pieces(bytes, size), encoding, limit, &mut admitted).await
-    }
-
-    #[tokio::test]
-    async fn a_body_in_one_piece_is_not_copied() {
-        let sent = Bytes::from_static(b"cpu v=1");
-        let mut admitted = Admission::new(100).admit(7).unwrap();
-        let read = read(&mut Full::new(sent.clone()), Encoding::Identity, 100, &mut admitted).await.unwrap();
-        assert_eq!(read.as_ptr(), sent.as_ptr());
-        assert_eq!(read, sent);
+    async fn read_chunked(bytes: &[u8], size: usize, encoding: Encoding, limit: u64) -> Result<Bytes, Error> {
+        let mut permit = AdmissionController::new(1 << 30).admit(0).unwrap();
+        read(&mut chunks(bytes, size), encoding, limit, &mut permit).await
     }
 
     #[tokio::test]
-    async fn pieces_become_one_body_however_they_are_cut() {
+    async fn single_chunk_body_is_not_copied() {
+        let original = Bytes::from_static(b"cpu v=1");
+        let mut permit = AdmissionController::new(100).admit(7).unwrap();
+        let read = read(&mut Full::new(original.clone()), Encoding::Identity, 100, &mut permit).await.unwrap();
+        assert_eq!(read.as_ptr(), original.as_ptr());
+        assert_eq!(read, original);
+    }
+
+    #[tokio::test]
+    async fn chunks_are_reassembled_for_any_chunk_size() {
         let text = b"cpu,host=a v=1 1\ncpu,host=b v=2 2\n".repeat(50);
         for size in [1, 7, 1_000, 100_000] {
-            assert_eq!(read_pieces(&text, size, Encoding::Identity, 1 << 20).await.unwrap(), text, "{size}");
+            assert_eq!(read_chunked(&text, size, Encoding::Identity, 1 << 20).await.unwrap(), text, "{size}");
             let mut members = gzip(&text[..100]);
             members.extend(gzip(&text[100..]));
-            assert_eq!(read_pieces(&members, size, Encoding::Gzip, 1 << 20).await.unwrap(), text, "{size}");
+            assert_eq!(read_chunked(&members, size, Encoding::Gzip, 1 << 20).await.unwrap(), text, "{size}");
         }
     }
 
     #[tokio::test]
-    async fn the_limit_holds_before_and_after_inflation() {
-        assert_eq!(read_pieces(&[b'x'; 100], 10, Encoding::Identity, 100).await.unwrap().len(), 100);
-        let error = read_pieces(&[b'x'; 101], 10, Encoding::Identity, 100).await.unwrap_err();
-        assert!(matches!(error, Error::TooLarge { limit: 100, when: "as sent" }));
+    async fn limit_applies_before_and_after_decompression() {
+        assert_eq!(read_chunked(&[b'x'; 100], 10, Encoding::Identity, 100).await.unwrap().len(), 100);
+        let error = read_chunked(&[b'x'; 101], 10, Encoding::Identity, 100).await.unwrap_err();
+        assert!(matches!(error, Error::BodyTooLarge { limit: 100, stage: "as sent" }));
         let bomb = gzip(&vec![0; 10_000_000]);
         assert!(bomb.len() < 20_000);
-        let admission = Admission::new(1 << 30);
-        let mut admitted = admission.admit(0).unwrap();
-        let error = read(&mut pieces(&bomb, 4096), Encoding::Gzip, 1_000_000, &mut admitted).await.unwrap_err();
-        assert!(matches!(error, Error::TooLarge { limit: 1_000_000, when: "when inflated" }));
-        assert!(admission.in_flight() <= 1_000_000 + 65_536, "{} bytes were held", admission.in_flight());
+        let admission = AdmissionController::new(1 << 30);
+        let mut permit = admission.admit(0).unwrap();
+        let error = read(&mut chunks(&bomb, 4096), Encoding::Gzip, 1_000_000, &mut permit).await.unwrap_err();
+        assert!(matches!(error, Error::BodyTooLarge { limit: 1_000_000, stage: "when inflated" }));
+        assert!(admission.in_flight() <= 1_000_000 + 65_536, "{} bytes were reserved", admission.in_flight());
     }
 
-    /// The body as if it were sent at once, and how often other tasks got their turn.
-    async fn read_beside_others(bytes: &[u8]) -> (Result<Bytes, Error>, usize) {
-        let mut turns = 0;
-        let mut admitted = Admission::new(1 << 30).admit(0).unwrap();
+    /// Reads a gzip body that arrives in one chunk. Returns the result and the number of times the
+    /// future was polled.
+    async fn read_counting_polls(bytes: &[u8]) -> (Result<Bytes, Error>, usize) {
+        let mut polls = 0;
+        let mut permit = AdmissionController::new(1 << 30).admit(0).unwrap();
         let mut body = Full::new(Bytes::copy_from_slice(bytes));
-        let mut reading = std::pin::pin!(read(&mut body, Encoding::Gzip, 1 << 30, &mut admitted));
+        let mut reading = std::pin::pin!(read(&mut body, Encoding::Gzip, 1 << 30, &mut permit));
         let read = std::future::poll_fn(|context| {
-            turns += 1;
+            polls += 1;
             reading.as_mut().poll(context)
         });
-        (read.await, turns)
+        (read.await, polls)
     }
 
     #[tokio::test]
-    async fn a_body_of_very_many_members_is_refused_and_others_get_their_turn() {
+    async fn too_many_gzip_members_are_rejected_and_decoding_yields() {
         let empty = gzip(b"");
         assert_eq!(empty.len(), 20);
         for members in [1_000, 1_080] {
-            assert_eq!(read_beside_others(&empty.repeat(members)).await.0.unwrap(), Bytes::new(), "{members} members");
+            assert_eq!(read_counting_polls(&empty.repeat(members)).await.0.unwrap(), Bytes::new(), "{members} members");
         }
-        let (refused, turns) = read_beside_others(&empty.repeat(50_000)).await;
+        let (rejected, polls) = read_counting_polls(&empty.repeat(50_000)).await;
         let expected = "could not read the body: gzip: more than 1000 members and one for every 256 bytes (limit max_gzip_members, fixed)";
-        assert_eq!(refused.unwrap_err().to_string(), expected);
-        assert!(turns >= 1);
-        // Members of some lines each are as many as their bytes.
+        assert_eq!(rejected.unwrap_err().to_string(), expected);
+        assert!(polls >= 1);
+        // Members with several lines each are large enough to stay within the limit.
         let (mut text, mut members) = (Vec::new(), Vec::new());
         let mut random = 1u64;
         for _ in 0..2_000 {
@@ -375,55 +390,55 @@ mod tests {
             text.extend_from_slice(lines.as_bytes());
             members.extend(gzip(lines.as_bytes()));
         }
-        let (read, turns) = read_beside_others(&members).await;
+        let (read, polls) = read_counting_polls(&members).await;
         assert_eq!(read.unwrap(), text);
-        assert!(turns >= members.len() / (16 << 10), "{turns} turns for {} bytes", members.len());
+        assert!(polls >= members.len() / (16 << 10), "{polls} polls for {} bytes", members.len());
     }
 
     #[tokio::test]
-    async fn bytes_that_inflate_to_nothing_take_turns_too() {
-        // Stored blocks without a byte.
+    async fn decoding_yields_on_input_without_output() {
+        // Empty stored blocks.
         let mut body = gzip(b"")[..10].to_vec();
         body.extend([0, 0, 0, 0xff, 0xff].repeat(100_000));
         body.extend([1, 0, 0, 0xff, 0xff, 0, 0, 0, 0, 0, 0, 0, 0]);
-        let (read, turns) = read_beside_others(&body).await;
+        let (read, polls) = read_counting_polls(&body).await;
         assert_eq!(read.unwrap(), Bytes::new());
-        assert!(turns >= body.len() / (16 << 10), "{turns} turns for {} bytes", body.len());
+        assert!(polls >= body.len() / (16 << 10), "{polls} polls for {} bytes", body.len());
     }
 
     #[tokio::test]
-    async fn a_full_server_refuses_while_a_body_grows() {
-        let admission = Admission::new(100_000);
+    async fn overload_is_detected_while_reading_a_body() {
+        let admission = AdmissionController::new(100_000);
         let first = admission.admit(0).unwrap();
-        first.hold(50_000).unwrap();
+        first.reserve(50_000).unwrap();
         for (bytes, encoding) in [(vec![b'x'; 60_000], Encoding::Identity), (gzip(&[b'x'; 60_000]), Encoding::Gzip)] {
-            let mut admitted = admission.admit(0).unwrap();
-            let error = read(&mut pieces(&bytes, 1_000), encoding, 1 << 20, &mut admitted).await.unwrap_err();
+            let mut permit = admission.admit(0).unwrap();
+            let error = read(&mut chunks(&bytes, 1_000), encoding, 1 << 20, &mut permit).await.unwrap_err();
             assert!(matches!(error, Error::Overloaded { limit: 100_000 }), "{error}");
         }
         assert_eq!(admission.in_flight(), 50_000);
     }
 
     #[tokio::test]
-    async fn broken_gzip_is_the_clients_mistake() {
-        let whole = gzip(b"cpu v=1");
-        let mut wrong_sum = whole.clone();
-        let crc = wrong_sum.len() - 8;
-        wrong_sum[crc] ^= 1;
-        for bad in [&b"cpu v=1"[..], &whole[..whole.len() - 1], &whole[..5], &wrong_sum] {
-            let error = read_pieces(bad, 3, Encoding::Gzip, 1 << 20).await.unwrap_err();
+    async fn invalid_gzip_is_a_client_error() {
+        let valid = gzip(b"cpu v=1");
+        let mut bad_crc = valid.clone();
+        let crc = bad_crc.len() - 8;
+        bad_crc[crc] ^= 1;
+        for bad in [&b"cpu v=1"[..], &valid[..valid.len() - 1], &valid[..5], &bad_crc] {
+            let error = read_chunked(bad, 3, Encoding::Gzip, 1 << 20).await.unwrap_err();
             assert!(error.to_string().starts_with("could not read the body: gzip: "), "{error}");
         }
-        assert_eq!(read_pieces(b"", 1, Encoding::Gzip, 10).await.unwrap(), Bytes::new());
+        assert_eq!(read_chunked(b"", 1, Encoding::Gzip, 10).await.unwrap(), Bytes::new());
     }
 
     #[test]
-    fn unknown_encodings_are_named() {
+    fn unsupported_encoding_is_named_in_the_error() {
         for (header, encoding) in [("", Encoding::Identity), ("identity", Encoding::Identity), ("GZip", Encoding::Gzip)] {
-            assert_eq!(Encoding::named(header).unwrap(), encoding);
+            assert_eq!(Encoding::from_header(header).unwrap(), encoding);
         }
         for header in ["br", "zstd", "deflate", "gzip, gzip"] {
-            let text = Encoding::named(header).unwrap_err().to_string();
+            let text = Encoding::from_header(header).unwrap_err().to_string();
             assert_eq!(text, format!("content encoding '{header}' is not supported: send gzip or no encoding"));
         }
     }

@@ -1,192 +1,202 @@
-//! Why a request was not carried out.
+//! Errors that fail a whole request.
 //!
-//! Lines that are refused one by one are no error: they are part of [`Written`](crate::write::Written).
+//! Individually rejected lines are not errors. They are reported in
+//! [`WriteSummary`](crate::write::WriteSummary).
 
 use model::schema::SchemaError;
 use model::{ErrorKind, ShardId};
 use thiserror::Error;
 
-/// An error of this crate; [`kind`](Error::kind) tells what can be done about it.
+/// An ingest error. [`kind`](Error::kind) classifies it for the caller.
 #[derive(Debug, Error)]
 pub enum Error {
-    /// A parameter with a value that it cannot have.
-    #[error("parameter '{name}' cannot be '{value}': {allowed}")]
-    BadParameter {
-        /// The parameter.
+    /// A request parameter has an invalid value.
+    #[error("invalid value '{value}' for parameter '{name}': {hint}")]
+    InvalidParameter {
+        /// The parameter name.
         name: &'static str,
-        /// Its value, cut to 64 bytes.
+        /// The value, truncated to 64 bytes.
         value: String,
-        /// What it may be.
-        allowed: &'static str,
+        /// A hint that describes the valid values.
+        hint: &'static str,
     },
-    /// A database name that may not be used.
+    /// The database name is invalid.
     #[error(transparent)]
-    BadDatabase(SchemaError),
-    /// A body without a byte, where the interface wants points.
+    InvalidDatabaseName(SchemaError),
+    /// The body is empty and the endpoint requires points.
     #[error("the body is empty: writing requires points")]
     EmptyBody,
-    /// A body beyond the limit.
-    #[error("the body is larger than {limit} bytes {when} (setting max_body_bytes): send fewer lines at a time")]
-    TooLarge {
-        /// The limit.
+    /// The body of a write exceeds the size limit.
+    #[error("the body is larger than {limit} bytes {stage} (setting max_body_bytes): send fewer lines at a time")]
+    BodyTooLarge {
+        /// The limit in bytes.
         limit: u64,
-        /// `as sent` or `when inflated`.
-        when: &'static str,
+        /// Either `as sent` or `when inflated`.
+        stage: &'static str,
     },
-    /// A body beyond the limit of those that bring no points.
+    /// The body of a request other than a write exceeds the fixed size limit.
     #[error("the body is larger than {limit} bytes: only writes may be larger (limit max_small_body_bytes, fixed)")]
-    TooLargeToAsk {
-        /// The limit.
+    NonWriteBodyTooLarge {
+        /// The limit in bytes.
         limit: u64,
     },
-    /// A request of HTTP/1.0 that does not say how long its body is.
-    #[error("the request does not say how long its body is: send a Content-Length, or HTTP/1.1")]
-    NoLength,
-    /// A retention policy that is no database yet, where writes make none. Not in the words of a missing database: Telegraf would make that
-    /// again and again.
+    /// An HTTP/1.0 request has no `Content-Length`.
+    #[error("missing Content-Length: send the header or use HTTP/1.1")]
+    LengthRequired,
+    /// The database that represents a retention policy does not exist, and auto-creation is
+    /// disabled. The message must not say "database not found", or Telegraf would keep re-creating
+    /// the base database.
     #[error("retention policy not found: \"{policy}\": create the database \"{database}/{policy}\" for it")]
-    NoPolicy {
-        /// The database that is there.
+    RetentionPolicyNotFound {
+        /// The base database, which exists.
         database: String,
-        /// The policy.
+        /// The retention policy name.
         policy: String,
     },
-    /// A body with a key whose lines were refused in part the first time, and would not be now: the first answer stands.
+    /// A retry with an idempotency key contains lines that were rejected the first time but would
+    /// be accepted now. The first outcome is final.
     #[error(
-        "a request with this Idempotency-Key was answered before, when lines of it were refused that could be stored now: send the same \
-         body with another key"
+        "idempotency conflict: an earlier request with this Idempotency-Key had rejected lines that could now be stored; send the same body with another key"
     )]
-    AnsweredBefore,
-    /// Points without a time, where this node's time is one whose rows are dropped already: it cannot be right.
-    #[error("this node's clock is behind, and points without a time would be too old to keep: send the same body again later")]
+    IdempotencyConflict,
+    /// Points without a timestamp would fall before the retention cutoff, so this node's clock must
+    /// be wrong.
+    #[error("this node's clock is behind: points without a timestamp would fall outside the retention period; retry the request later")]
     ClockBehind,
-    /// A body of few values for many rows and columns: in columns, the absent ones take room too.
-    #[error("the body spreads few values over too many rows and columns: send fewer lines at a time")]
+    /// The body has few values across many rows and columns. Nulls also take space in a columnar
+    /// batch.
+    #[error("the body is too sparse: it has too few values for its number of rows and columns; send fewer lines at a time")]
     TooSparse,
-    /// A compression that is not known.
+    /// The content encoding is not supported.
     #[error("content encoding '{encoding}' is not supported: send gzip or no encoding")]
-    Encoding {
-        /// What the request says.
+    UnsupportedEncoding {
+        /// The value of `Content-Encoding`.
         encoding: String,
     },
-    /// A text in letters that lines are not written in.
-    #[error("a body in the charset '{charset}' is not read: send line protocol as utf-8")]
-    Charset {
-        /// What the request says.
+    /// The charset is not supported.
+    #[error("charset '{charset}' is not supported: send line protocol as utf-8")]
+    UnsupportedCharset {
+        /// The declared or detected charset.
         charset: String,
     },
-    /// A body that is something else.
-    #[error("{what} is not line protocol: send lines like table,tag=value field=1.5 1700000000000000000")]
+    /// The body is in a format other than line protocol.
+    #[error("{description} is not line protocol: send lines like table,tag=value field=1.5 1700000000000000000")]
     NotLineProtocol {
-        /// What it is.
-        what: String,
+        /// A description of the format.
+        description: String,
     },
-    /// A body that does not inflate, or is not what it must be.
-    #[error("could not read the body: {why}")]
-    BadBody {
-        /// Why.
-        why: String,
+    /// The body is malformed or cannot be decompressed.
+    #[error("could not read the body: {reason}")]
+    InvalidBody {
+        /// The cause.
+        reason: String,
     },
-    /// A body that arrives too slowly.
-    #[error("the body arrived too slowly: send the same body again, or fewer lines at a time")]
-    SlowBody,
-    /// A body that ended before its end.
-    #[error("the body broke off ({why}): send the same body again")]
-    BrokenOff {
-        /// What was seen of it.
-        why: String,
+    /// The body arrived too slowly.
+    #[error("the body arrived too slowly: retry the request, or send fewer lines at a time")]
+    BodyTimeout,
+    /// The body ended prematurely.
+    #[error("incomplete request body ({reason}): retry the request")]
+    IncompleteBody {
+        /// The underlying I/O error.
+        reason: String,
     },
-    /// Too many bytes are in flight already.
-    #[error("the server is overloaded: {limit} bytes are in flight already (setting max_in_flight_bytes); send the same body again later")]
+    /// The limit on bytes in flight was reached.
+    #[error(
+        "the server is overloaded: the limit of {limit} bytes in flight was reached (setting max_in_flight_bytes); retry the request later"
+    )]
     Overloaded {
-        /// The bound.
+        /// The limit in bytes.
         limit: u64,
     },
-    /// So much waits for a leader already that more would keep the writes of other shards out.
-    #[error("shard {shard} has no leader, and half of max_in_flight_bytes is taken: send the same body again later")]
-    Stalled {
-        /// The shard.
+    /// A shard has no leader, and letting more writes wait for it would starve the other shards.
+    #[error("shard {shard} has no leader and half of max_in_flight_bytes is in use: retry the request later")]
+    ShardStalled {
+        /// The leaderless shard.
         shard: ShardId,
     },
-    /// The node takes no more writes.
-    #[error("the node is shutting down: send the same request again to another node or later")]
+    /// The node is draining and accepts no new writes.
+    #[error("the node is shutting down: retry the request later or on another node")]
     ShuttingDown,
-    /// A node that only keeps shards has lost its replica of one: not ready, so that nobody stops another one meanwhile.
+    /// A replica on a storage-only node has stopped. The node reports not ready, so that a rolling
+    /// restart does not take down a second replica.
     #[error(
-        "the replica of shard {shard} on this node has stopped, and the others may need it if another node stops: {why}; 'alluvium cluster \
-         status' names the way out"
+        "the replica of shard {shard} on this node has stopped, so stopping another node may lose quorum: {reason}; run 'alluvium cluster status' for recovery steps"
     )]
-    LacksReplica {
-        /// The shard.
+    ReplicaStopped {
+        /// The affected shard.
         shard: ShardId,
-        /// Why it has stopped.
-        why: String,
+        /// The reason why the replica stopped.
+        reason: String,
     },
-    /// Shards' ranges changed again and again while one request was under way.
-    #[error("shard {shard} is moving: send the same body again")]
-    Moving {
-        /// One of the shards.
+    /// Shard ranges kept changing while the request was in flight.
+    #[error("shard {shard} is moving: retry the request")]
+    ShardMoving {
+        /// One of the affected shards.
         shard: ShardId,
     },
-    /// Others kept adding to the same tables while this request asked for its columns.
-    #[error("the schema of database '{database}' is changing: send the same body again")]
-    SchemaMoving {
-        /// The database.
+    /// Concurrent schema changes kept preventing the request from adding its columns.
+    #[error("the schema of database '{database}' is changing: retry the request")]
+    SchemaChanging {
+        /// The database name.
         database: String,
     },
-    /// The sender's token does not allow it.
+    /// The client's token does not permit the operation.
     #[error(transparent)]
     Forbidden(#[from] cluster::Forbidden),
-    /// What agreement or storage said.
+    /// An error from the consensus or storage layer.
     #[error(transparent)]
     Cluster(#[from] cluster::Error),
 }
 
 impl Error {
-    /// A parameter that cannot have this value.
-    pub(crate) fn bad_parameter(name: &'static str, value: &str, allowed: &'static str) -> Error {
-        Error::BadParameter { name, value: cut(value), allowed }
+    /// Creates an [`Error::InvalidParameter`].
+    pub(crate) fn invalid_parameter(name: &'static str, value: &str, hint: &'static str) -> Error {
+        Error::InvalidParameter { name, value: truncate_for_message(value), hint }
     }
 
-    /// What the one who gets it can do about it.
+    /// Returns the error class, which determines whether the caller should retry.
     pub fn kind(&self) -> ErrorKind {
         match self {
-            Error::BadParameter { .. }
-            | Error::BadDatabase(_)
+            Error::InvalidParameter { .. }
+            | Error::InvalidDatabaseName(_)
             | Error::EmptyBody
-            | Error::TooLarge { .. }
-            | Error::TooLargeToAsk { .. }
-            | Error::NoLength
-            | Error::NoPolicy { .. }
-            | Error::AnsweredBefore
+            | Error::BodyTooLarge { .. }
+            | Error::NonWriteBodyTooLarge { .. }
+            | Error::LengthRequired
+            | Error::RetentionPolicyNotFound { .. }
+            | Error::IdempotencyConflict
             | Error::TooSparse
-            | Error::Encoding { .. }
-            | Error::Charset { .. }
+            | Error::UnsupportedEncoding { .. }
+            | Error::UnsupportedCharset { .. }
             | Error::NotLineProtocol { .. }
-            | Error::BadBody { .. }
-            | Error::Forbidden(_) => ErrorKind::YourRequest,
-            // Clients throw away what a 4xx refuses, and nothing is wrong with these points.
-            Error::SlowBody
-            | Error::BrokenOff { .. }
+            | Error::InvalidBody { .. }
+            | Error::Forbidden(_) => ErrorKind::InvalidRequest,
+            // Clients drop points after a 4xx, and these points are valid.
+            Error::BodyTimeout
+            | Error::IncompleteBody { .. }
             | Error::Overloaded { .. }
-            | Error::Stalled { .. }
+            | Error::ShardStalled { .. }
             | Error::ShuttingDown
-            | Error::LacksReplica { .. }
+            | Error::ReplicaStopped { .. }
             | Error::ClockBehind
-            | Error::Moving { .. }
-            | Error::SchemaMoving { .. } => ErrorKind::TryAgain,
+            | Error::ShardMoving { .. }
+            | Error::SchemaChanging { .. } => ErrorKind::Unavailable,
             Error::Cluster(error) => error.kind(),
         }
     }
 
-    /// Whether there is no room for the points now, wherever that is.
+    /// Returns whether the error is backpressure from any layer: admission control, a shard queue
+    /// or a full disk.
     pub(crate) fn is_overload(&self) -> bool {
         use cluster::Error::{Busy, DiskFull, Overloaded};
-        matches!(self, Error::Overloaded { .. } | Error::Stalled { .. } | Error::Cluster(Overloaded { .. } | Busy { .. } | DiskFull(_)))
+        matches!(
+            self,
+            Error::Overloaded { .. } | Error::ShardStalled { .. } | Error::Cluster(Overloaded { .. } | Busy { .. } | DiskFull(_))
+        )
     }
 }
 
-/// The first 64 bytes of a text that came from outside, for a message.
-pub(crate) fn cut(text: &str) -> String {
+/// Truncates untrusted input to 64 bytes for use in an error message.
+pub(crate) fn truncate_for_message(text: &str) -> String {
     text[..text.floor_char_boundary(64)].to_owned()
 }

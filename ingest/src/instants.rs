@@ -1,31 +1,34 @@
-//! Nanoseconds for points that bring no time.
+//! Assigns unique timestamps to points that have none.
 //!
-//! Such a point gets the arrival of its body and the number of its line, so a body of many lines reaches into the time after its
-//! arrival. The next body begins behind it: two points of one series at one instant would be one row. Between nodes nothing is
-//! agreed on.
+//! Such a point gets the arrival time of its body plus its line number in nanoseconds, so a long
+//! body extends past its arrival time. The next body starts after that range, because two points of
+//! one series with the same timestamp would merge into one row. Nodes do not coordinate their
+//! ranges.
 
 use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 
 use model::Timestamp;
 
-/// Nobody sends so many lines that their times run further ahead of the clock; if they do, the clock was set back.
-const MOST_AHEAD_NS: i64 = 10_000_000_000;
+/// Maximum lead of assigned timestamps over the clock. No realistic write rate reaches it, so a
+/// larger lead means that the clock was set back.
+const MAX_LEAD_NS: i64 = 10_000_000_000;
 
-/// The last nanosecond that was handed out on this node.
+/// Allocates non-overlapping ranges of nanosecond timestamps on this node.
 #[derive(Debug, Default)]
-pub struct Instants {
+pub struct TimestampAllocator {
     last: AtomicI64,
 }
 
-impl Instants {
-    /// Hands out `count` nanoseconds behind the one that it gives: `now`, or the last one that is taken.
-    pub fn take(&self, now: Timestamp, count: usize) -> Timestamp {
-        let from = |last: i64| if (now.0..now.0.saturating_add(MOST_AHEAD_NS)).contains(&last) { last } else { now.0 };
+impl TimestampAllocator {
+    /// Reserves the `count` nanoseconds that follow the returned timestamp, which is the later of
+    /// `now` and the end of the previous range.
+    pub fn allocate(&self, now: Timestamp, count: usize) -> Timestamp {
+        let range_start = |last: i64| if (now.0..now.0.saturating_add(MAX_LEAD_NS)).contains(&last) { last } else { now.0 };
         let mut last = self.last.load(Relaxed);
-        while let Err(newer) = self.last.compare_exchange_weak(last, from(last).saturating_add(count as i64), Relaxed, Relaxed) {
+        while let Err(newer) = self.last.compare_exchange_weak(last, range_start(last).saturating_add(count as i64), Relaxed, Relaxed) {
             last = newer;
         }
-        Timestamp(from(last))
+        Timestamp(range_start(last))
     }
 }
 
@@ -34,14 +37,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_nanosecond_is_handed_out_twice_unless_the_clock_was_set_back_far() {
-        let instants = Instants::default();
-        let take = |now, count| instants.take(Timestamp(now), count).0;
+    fn ranges_do_not_overlap_unless_the_clock_jumps_far_back() {
+        let allocator = TimestampAllocator::default();
+        let allocate = |now, count| allocator.allocate(Timestamp(now), count).0;
         let start = 1_700_000_000_000_000_000;
-        assert_eq!(take(start, 1_000), start);
-        assert_eq!(take(start + 10, 5), start + 1_000);
-        assert_eq!(take(start - 1_000_000_000, 5), start + 1_005);
-        assert_eq!(take(start + 2_000, 5), start + 2_000);
-        assert_eq!(take(start - MOST_AHEAD_NS, 5), start - MOST_AHEAD_NS);
+        assert_eq!(allocate(start, 1_000), start);
+        assert_eq!(allocate(start + 10, 5), start + 1_000);
+        assert_eq!(allocate(start - 1_000_000_000, 5), start + 1_005);
+        assert_eq!(allocate(start + 2_000, 5), start + 2_000);
+        assert_eq!(allocate(start - MAX_LEAD_NS, 5), start - MAX_LEAD_NS);
     }
 }

@@ -1,25 +1,16 @@
-//! Points in: takes lines of devices, answers when they are safe.
+//! The write path: parses line protocol, routes points to shards and acknowledges them once they
+//! are durable.
 //!
-//! | file | answers |
+//! | Module | Purpose |
 //! |---|---|
-//! | [`http`] | the write endpoints and the probes; which status an error has |
-//! | `databases` | makes, lists and drops databases, as InfluxDB 3 does |
-//! | [`request`] | what a write request asks for: dialect, database, precision |
-//! | [`body`] | reads a body whole, inflating it, within its limits |
-//! | [`admission`] | how many bytes may be in flight; beyond, refuse at once |
-//! | [`line_protocol`] | text to batches, plus the lines refused and why |
-//! | [`instants`] | nanoseconds for points that bring no time |
-//! | `parsers` | parsers that wait for the next body |
-//! | [`write`] | the journey: parse, agree on schema, route, propose, gather; of small bodies in bundles |
-//! | [`request_id`] | the number by which a request is found again |
-//! | `route` | batches to one part per shard |
-//! | [`answer`] | the words of errors, as each kind of client expects them |
-//! | [`refused`] | the last refused lines, for `system.refused_lines` |
-//! | `warnings` | how many refusals a second the log is told of |
-//! | `influxql` | the few InfluxQL statements that clients send |
-//! | [`error`], [`metrics`] | why a request was not carried out; figures |
+//! | [`write`] | the stages of a write: parse, update the schema, partition, propose, collect results; coalescing of small bodies |
+//! | [`line_protocol`] | parses text into batches and reports rejected lines |
+//! | [`admission`] | limits the bytes in flight and rejects the excess immediately |
+//! | `timestamps` | assigns timestamps to points that have none |
+//! | `rejected_lines` | recently rejected lines, for `system.refused_lines` |
+//! | [`error`], [`metrics`] | request-level errors; Prometheus metrics |
 //!
-//! `ingest` does not know that files exist, nor who can read points.
+//! This crate does not depend on the file layout or on the query engine.
 
 pub mod admission;
 pub mod answer;
@@ -46,121 +37,127 @@ use std::time::Instant;
 use cluster::{Clock, Cluster};
 use model::Timestamp;
 
-use crate::admission::Admission;
+use crate::admission::AdmissionController;
 pub use crate::error::Error;
-pub use crate::influxql::AskSql;
-use crate::instants::Instants;
+pub use crate::influxql::SqlRunner;
+use crate::instants::TimestampAllocator;
 pub use crate::metrics::Metrics;
-use crate::parsers::Parsers;
-use crate::refused::{RefusedLines, RefusedRow};
-pub use crate::request_id::{RequestId, RequestIds};
-use crate::write::{Bundles, Written};
+use crate::parsers::ParserPool;
+use crate::refused::{RejectedLineLog, RejectedLineRecord};
+pub use crate::request_id::{RequestId, RequestIdGenerator};
+use crate::write::{WriteCoalescer, WriteSummary};
 
-/// How points are taken.
+/// Configuration of the write path.
 #[derive(Clone)]
 pub struct IngestOptions {
     /// Whether a write to an unknown database creates it.
     pub auto_create_databases: bool,
-    /// Bytes that a body may have, before and after inflation.
+    /// Maximum body size in bytes, before and after decompression.
     pub max_body_bytes: u64,
-    /// Bytes that a line may have.
+    /// Maximum line length in bytes.
     pub max_line_bytes: usize,
-    /// Bytes of all bodies that are being worked on; beyond it writes are refused at once.
+    /// Maximum total size in bytes of the bodies in flight. Writes beyond it are rejected
+    /// immediately.
     pub max_in_flight_bytes: u64,
-    /// The time of day, for points that bring none.
+    /// Wall clock, used for points without a timestamp.
     pub clock: Clock,
-    /// This process's number among all that ever write here; take it at random.
-    pub origin: u128,
+    /// Identifies this process among all that ever write to the cluster. Choose it at random.
+    pub producer_id: u128,
 }
 
-/// This node's way in for points.
+/// The write service of a node.
 pub struct Ingest {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) options: IngestOptions,
-    pub(crate) admission: Admission,
+    pub(crate) admission: AdmissionController,
     pub(crate) metrics: Metrics,
-    request_ids: RequestIds,
+    request_ids: RequestIdGenerator,
     pub(crate) next_sequence: AtomicU64,
     draining: AtomicBool,
     pub(crate) started: Instant,
-    /// The same moment as the time of day.
+    /// Wall-clock equivalent of `started`.
     pub(crate) started_at: Timestamp,
-    pub(crate) ask_sql: OnceLock<AskSql>,
-    pub(crate) parsers: Parsers,
-    pub(crate) bundles: Bundles,
-    pub(crate) instants: Instants,
-    refused: RefusedLines,
+    pub(crate) sql_runner: OnceLock<SqlRunner>,
+    pub(crate) parsers: ParserPool,
+    pub(crate) coalescer: WriteCoalescer,
+    pub(crate) timestamps: TimestampAllocator,
+    rejected_log: RejectedLineLog,
 }
 
 impl Ingest {
-    /// Writes into `cluster`.
+    /// Creates a service that writes to `cluster`.
     pub fn new(cluster: Arc<Cluster>, options: IngestOptions) -> Arc<Ingest> {
-        let admission = Admission::new(options.max_in_flight_bytes);
+        let admission = AdmissionController::new(options.max_in_flight_bytes);
         Arc::new(Ingest {
             cluster,
             metrics: Metrics::new(admission.clone()),
             admission,
-            request_ids: RequestIds::new(options.origin as u64),
+            request_ids: RequestIdGenerator::new(options.producer_id as u64),
             next_sequence: AtomicU64::new(1),
             draining: AtomicBool::new(false),
             started: Instant::now(),
             started_at: (options.clock)(),
-            ask_sql: OnceLock::new(),
-            parsers: Parsers::default(),
-            bundles: Bundles::default(),
-            instants: Instants::default(),
-            refused: RefusedLines::default(),
+            sql_runner: OnceLock::new(),
+            parsers: ParserPool::default(),
+            coalescer: WriteCoalescer::default(),
+            timestamps: TimestampAllocator::default(),
+            rejected_log: RejectedLineLog::default(),
             options,
         })
     }
 
-    /// An id that no other request gets.
+    /// Returns a new unique request id.
     pub fn next_request_id(&self) -> RequestId {
         self.request_ids.next()
     }
 
-    /// Tells who can read points, for `SHOW TAG VALUES` and the like; once.
-    pub fn ask_by(&self, ask_sql: AskSql) {
-        assert!(self.ask_sql.set(ask_sql).is_ok(), "who can read points is wired once");
+    /// Sets the callback that runs SQL for InfluxQL statements such as `SHOW TAG VALUES`.
+    ///
+    /// # Panics
+    ///
+    /// Panics if called more than once.
+    pub fn set_sql_runner(&self, sql_runner: SqlRunner) {
+        assert!(self.sql_runner.set(sql_runner).is_ok(), "the SQL runner is already set");
     }
 
-    /// Takes no more writes: `/ready` and new writes are answered 503 from here on, those under way are finished.
+    /// Starts draining: `/ready` and new writes get a 503, while writes in flight complete.
     pub fn drain(&self) {
         self.draining.store(true, Relaxed);
     }
 
-    /// An error once the node drains.
-    pub(crate) fn takes_writes(&self) -> Result<(), Error> {
+    /// Returns an error if the node is draining.
+    pub(crate) fn ensure_not_draining(&self) -> Result<(), Error> {
         if self.draining.load(Relaxed) { Err(Error::ShuttingDown) } else { Ok(()) }
     }
 
-    /// The time of day, as points get it that bring none.
+    /// Returns the wall-clock time that is used for points without a timestamp.
     pub fn now(&self) -> Timestamp {
         (self.options.clock)()
     }
 
-    /// Figures for `/metrics`.
+    /// Returns the metrics exported at `/metrics`.
     pub fn metrics(&self) -> &Metrics {
         &self.metrics
     }
 
-    /// The bound on bodies in flight, and how much of it is taken.
-    pub fn admission(&self) -> &Admission {
+    /// Returns the admission controller for request bodies.
+    pub fn admission(&self) -> &AdmissionController {
         &self.admission
     }
 
-    /// The last refused lines, oldest first; none of a database that was dropped since.
-    pub fn refused_lines(&self) -> Vec<RefusedRow> {
-        let (catalog, mut rows) = (self.cluster.catalog(), self.refused.snapshot());
+    /// Returns the recently rejected lines, oldest first. Lines of databases that have since been
+    /// dropped are omitted.
+    pub fn rejected_lines(&self) -> Vec<RejectedLineRecord> {
+        let (catalog, mut rows) = (self.cluster.catalog(), self.rejected_log.snapshot());
         rows.retain(|row| row.database_id.is_none_or(|id| catalog.database(&row.database).is_some_and(|database| database.id == id)));
         rows
     }
 
-    pub(crate) fn keep_refused(&self, database: &str, written: &Written, id: RequestId) {
+    pub(crate) fn record_rejected_lines(&self, database: &str, summary: &WriteSummary, id: RequestId) {
         let database_id = self.cluster.catalog().database(database).map(|database| database.id);
         let database: Arc<str> = database.into();
-        self.refused.keep(written.refused.iter().map(|line| RefusedRow {
-            time: written.arrived,
+        self.rejected_log.record(summary.rejected.iter().map(|line| RejectedLineRecord {
+            time: summary.arrived_at,
             database: database.clone(),
             database_id,
             line_number: line.line_number as u64,

@@ -1,4 +1,4 @@
-//! Figures about writing, for `/metrics`.
+//! Prometheus metrics of the write path.
 
 use std::time::Duration;
 
@@ -9,74 +9,87 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
 
-use crate::admission::Admission;
+use crate::admission::AdmissionController;
 
-/// What this crate counts; clones share their figures.
+/// The ingest metrics. Clones share the same values.
 #[derive(Clone, Debug)]
 pub struct Metrics {
-    /// Lines that hold a point or were meant to.
+    /// Lines received, excluding blank lines and comments.
     pub(crate) lines: Counter,
-    /// Lines that were refused for what they say.
-    pub(crate) refused_lines: Counter,
-    /// Bytes of line protocol, inflated.
+    /// Lines rejected because of their content.
+    pub(crate) rejected_lines: Counter,
+    /// Bytes of line protocol received, after decompression.
     pub(crate) bytes: Counter,
-    /// Requests that were turned away because there was no room.
+    /// Requests rejected because of backpressure.
     pub(crate) overloaded: Counter,
-    /// From the whole body to the known outcome.
+    /// Time from receiving the complete body until the outcome is known.
     pub(crate) write_seconds: Histogram,
-    /// Bodies that were proposed together.
-    pub(crate) bundle_bodies: Histogram,
-    admission: Admission,
+    /// Number of bodies per coalesced write.
+    pub(crate) coalesced_bodies: Histogram,
+    admission: AdmissionController,
 }
 
 impl Metrics {
-    pub(crate) fn new(admission: Admission) -> Metrics {
+    pub(crate) fn new(admission: AdmissionController) -> Metrics {
         Metrics {
             lines: Counter::default(),
-            refused_lines: Counter::default(),
+            rejected_lines: Counter::default(),
             bytes: Counter::default(),
             overloaded: Counter::default(),
-            // 50 µs to 26 s: a sync of a fast disk at the one end, a stalled shard at the other.
+            // From 50 µs (an fsync on a fast disk) to 26 s (a stalled shard).
             write_seconds: Histogram::new(exponential_buckets(50e-6, 2.0, 20)),
-            bundle_bodies: Histogram::new(exponential_buckets(1.0, 2.0, 9)),
+            coalesced_bodies: Histogram::new(exponential_buckets(1.0, 2.0, 9)),
             admission,
         }
     }
 
-    /// Puts the figures into a registry under their names.
+    /// Registers all metrics with `registry`.
     pub fn register(&self, registry: &mut Registry) {
-        registry.register("alluvium_ingest_lines", "Lines of line protocol that were looked at", self.lines.clone());
-        registry.register("alluvium_ingest_refused_lines", "Lines that can never be accepted", self.refused_lines.clone());
-        registry.register_with_unit("alluvium_ingest", "Line protocol, inflated", Unit::Bytes, self.bytes.clone());
+        registry.register(
+            "alluvium_ingest_lines",
+            "Lines of line protocol received, excluding blank lines and comments",
+            self.lines.clone(),
+        );
+        registry.register("alluvium_ingest_refused_lines", "Lines permanently rejected as invalid", self.rejected_lines.clone());
+        registry.register_with_unit(
+            "alluvium_ingest",
+            "Bytes of line protocol received, after decompression",
+            Unit::Bytes,
+            self.bytes.clone(),
+        );
         registry.register(
             "alluvium_ingest_overloaded_requests",
-            "Writes refused for lack of room: too much in flight or waiting, or a full disk",
+            "Writes rejected because of backpressure: too many bytes in flight or queued, or a full disk",
             self.overloaded.clone(),
         );
         registry.register_with_unit(
             "alluvium_ingest_write_duration",
-            "From the whole body to the known outcome",
+            "Time from receiving the complete body until the outcome of the write is known",
             Unit::Seconds,
             self.write_seconds.clone(),
         );
-        registry.register("alluvium_ingest_bundle_bodies", "Small bodies that were proposed together", self.bundle_bodies.clone());
-        registry.register_collector(Box::new(InFlight(self.admission.clone())));
+        registry.register("alluvium_ingest_bundle_bodies", "Number of request bodies per coalesced write", self.coalesced_bodies.clone());
+        registry.register_collector(Box::new(InFlightCollector(self.admission.clone())));
     }
 
-    pub(crate) fn observe(&self, took: Duration) {
-        self.write_seconds.observe(took.as_secs_f64());
+    pub(crate) fn observe_write_duration(&self, elapsed: Duration) {
+        self.write_seconds.observe(elapsed.as_secs_f64());
     }
 }
 
-/// Read at each scrape, so that no write pays for a gauge.
+/// Reads the bytes in flight at scrape time, so that writes do not have to update a gauge.
 #[derive(Debug)]
-struct InFlight(Admission);
+struct InFlightCollector(AdmissionController);
 
-impl Collector for InFlight {
+impl Collector for InFlightCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
         let gauge = ConstGauge::new(self.0.in_flight() as i64);
-        let metric =
-            encoder.encode_descriptor("alluvium_ingest_in_flight", "Bodies being worked on", Some(&Unit::Bytes), gauge.metric_type())?;
+        let metric = encoder.encode_descriptor(
+            "alluvium_ingest_in_flight",
+            "Bytes of request bodies in flight",
+            Some(&Unit::Bytes),
+            gauge.metric_type(),
+        )?;
         gauge.encode(metric)
     }
 }

@@ -1,7 +1,8 @@
-//! Parsers that wait for the next body.
+//! A pool of reusable parsers.
 //!
-//! A parser that has seen many bodies of a database knows its tables and series by heart, and may be used by one body at a
-//! time. So they are lent: as many as bodies are parsed at once, which is a few, however many connections there are.
+//! A parser caches the tables and series of one database and handles one body at a time. With
+//! pooling, the number of parsers depends on how many bodies are parsed concurrently, which is
+//! small, and not on the number of connections.
 
 use std::thread::{self, ThreadId};
 
@@ -10,35 +11,37 @@ use parking_lot::Mutex;
 
 use crate::line_protocol::Parser;
 
-/// Parsers that are kept; more are made when more bodies come at once and forgotten afterwards.
-const IDLE_PARSERS: usize = 16;
+/// Maximum number of idle parsers. Additional ones are created on demand and evicted later.
+const MAX_IDLE_PARSERS: usize = 16;
 
-/// The parsers that nobody uses now, with the thread that did; the last used last.
+/// Idle parsers with their database and the thread that last used them, least recently used first.
 #[derive(Default)]
-pub(crate) struct Parsers {
+pub(crate) struct ParserPool {
     idle: Mutex<Vec<(DatabaseId, ThreadId, Box<Parser>)>>,
 }
 
-impl Parsers {
-    /// The parser of a database that this thread has used last, whose memory is in its cache; else the last used, or a new one.
-    pub(crate) fn take(&self, database: DatabaseId) -> Box<Parser> {
-        let me = thread::current().id();
+impl ParserPool {
+    /// Takes a parser for `database`. Prefers the one that this thread used last, whose memory is
+    /// likely in the CPU cache, then the most recently used one, and otherwise creates one.
+    pub(crate) fn acquire(&self, database: DatabaseId) -> Box<Parser> {
+        let current_thread = thread::current().id();
         let mut idle = self.idle.lock();
-        let own = idle.iter().rposition(|(of, by, _)| (*of, *by) == (database, me));
-        match own.or_else(|| idle.iter().rposition(|(of, ..)| *of == database)) {
+        let same_thread =
+            idle.iter().rposition(|(parser_database, last_thread, _)| (*parser_database, *last_thread) == (database, current_thread));
+        match same_thread.or_else(|| idle.iter().rposition(|(parser_database, ..)| *parser_database == database)) {
             Some(at) => idle.remove(at).2,
             None => Box::default(),
         }
     }
 
-    /// Keeps a parser for the next body of its database; the one that has waited longest gives way.
-    pub(crate) fn give_back(&self, database: DatabaseId, parser: Box<Parser>) {
+    /// Returns a parser to the pool. Evicts the least recently used one if the pool is full.
+    pub(crate) fn release(&self, database: DatabaseId, parser: Box<Parser>) {
         let mut idle = self.idle.lock();
-        let given_up = (idle.len() == IDLE_PARSERS).then(|| idle.remove(0));
+        let evicted = (idle.len() == MAX_IDLE_PARSERS).then(|| idle.remove(0));
         idle.push((database, thread::current().id(), parser));
         drop(idle);
-        // Freeing a large memory is done without the lock.
-        drop(given_up);
+        // Free the evicted parser outside the lock, because its caches may be large.
+        drop(evicted);
     }
 }
 
@@ -47,18 +50,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_parser_of_a_database_that_this_thread_has_used_last_comes_first() {
-        let parsers = Parsers::default();
-        let (one, two) = (parsers.take(DatabaseId(1)), parsers.take(DatabaseId(1)));
+    fn pool_prefers_the_parser_last_used_by_this_thread() {
+        let parsers = ParserPool::default();
+        let (one, two) = (parsers.acquire(DatabaseId(1)), parsers.acquire(DatabaseId(1)));
         let last: *const Parser = &*two;
-        parsers.give_back(DatabaseId(1), one);
-        parsers.give_back(DatabaseId(1), two);
-        parsers.give_back(DatabaseId(2), Box::default());
-        thread::scope(|other| _ = other.spawn(|| parsers.give_back(DatabaseId(1), Box::default())));
-        assert_eq!(&*parsers.take(DatabaseId(1)) as *const Parser, last);
+        parsers.release(DatabaseId(1), one);
+        parsers.release(DatabaseId(1), two);
+        parsers.release(DatabaseId(2), Box::default());
+        thread::scope(|other| _ = other.spawn(|| parsers.release(DatabaseId(1), Box::default())));
+        assert_eq!(&*parsers.acquire(DatabaseId(1)) as *const Parser, last);
         for n in 0..100 {
-            parsers.give_back(DatabaseId(n), Box::default());
+            parsers.release(DatabaseId(n), Box::default());
         }
-        assert_eq!(parsers.idle.lock().len(), IDLE_PARSERS);
+        assert_eq!(parsers.idle.lock().len(), MAX_IDLE_PARSERS);
     }
 }

@@ -1,7 +1,8 @@
-//! The last refused lines, kept for `system.refused_lines`.
+//! In-memory ring buffer of recently rejected lines, exposed as `system.refused_lines`.
 //!
-//! A ring in memory: whoever sends bad lines sees them in the answer; whoever runs the server sees here what devices keep
-//! getting wrong. Bounded in number and in bytes a line; nothing of it survives a restart.
+//! Clients see their rejected lines in the response. This buffer lets operators see which errors
+//! devices keep making. Both the number of lines and their length are bounded, and nothing survives
+//! a restart.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -9,48 +10,49 @@ use std::sync::Arc;
 use model::{DatabaseId, Timestamp};
 use parking_lot::Mutex;
 
-/// Lines that are kept.
-const KEPT_LINES: usize = 1_000;
+/// Maximum number of lines retained.
+const MAX_RETAINED_LINES: usize = 1_000;
 
-/// One refused line.
+/// A rejected line with its request context.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RefusedRow {
-    /// When its body arrived.
+pub struct RejectedLineRecord {
+    /// Arrival time of the body.
     pub time: Timestamp,
-    /// The database it was meant for.
+    /// The target database.
     pub database: Arc<str>,
-    /// Its number, if it was there: another of the same name is not meant.
+    /// The id of the database, if it existed. Distinguishes it from a later database of the same
+    /// name.
     pub database_id: Option<DatabaseId>,
-    /// Its number in the body; the first line has number 1.
+    /// The 1-based line number in the body.
     pub line_number: u64,
-    /// Its text, cut.
+    /// The text of the line, truncated.
     pub line: Box<str>,
-    /// Why it was refused.
+    /// The reason for the rejection.
     pub reason: Box<str>,
-    /// `X-Request-Id` of its request.
+    /// The `X-Request-Id` of the request.
     pub request_id: Box<str>,
 }
 
-/// The ring.
+/// Ring buffer of recently rejected lines.
 #[derive(Debug, Default)]
-pub struct RefusedLines {
-    rows: Mutex<VecDeque<RefusedRow>>,
+pub struct RejectedLineLog {
+    rows: Mutex<VecDeque<RejectedLineRecord>>,
 }
 
-impl RefusedLines {
-    /// Keeps rows; the oldest give way.
-    pub fn keep(&self, rows: impl Iterator<Item = RefusedRow>) {
-        let mut kept = self.rows.lock();
-        for row in rows.take(KEPT_LINES) {
-            if kept.len() == KEPT_LINES {
-                kept.pop_front();
+impl RejectedLineLog {
+    /// Appends `rows`, evicting the oldest entries as needed.
+    pub fn record(&self, rows: impl Iterator<Item = RejectedLineRecord>) {
+        let mut retained = self.rows.lock();
+        for row in rows.take(MAX_RETAINED_LINES) {
+            if retained.len() == MAX_RETAINED_LINES {
+                retained.pop_front();
             }
-            kept.push_back(row);
+            retained.push_back(row);
         }
     }
 
-    /// What is kept now, oldest first.
-    pub fn snapshot(&self) -> Vec<RefusedRow> {
+    /// Returns the current entries, oldest first.
+    pub fn snapshot(&self) -> Vec<RejectedLineRecord> {
         self.rows.lock().iter().cloned().collect()
     }
 }
@@ -60,8 +62,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_lines_give_way() {
-        let row = |n: u64| RefusedRow {
+    fn oldest_lines_are_evicted() {
+        let row = |n: u64| RejectedLineRecord {
             time: Timestamp(1),
             database: "default".into(),
             database_id: None,
@@ -70,10 +72,10 @@ mod tests {
             reason: "no field".into(),
             request_id: "r".into(),
         };
-        let ring = RefusedLines::default();
-        ring.keep((1..=600).map(row));
-        ring.keep((601..=1_200).map(row));
-        let kept: Vec<u64> = ring.snapshot().iter().map(|r| r.line_number).collect();
-        assert_eq!(kept, (201..=1_200).collect::<Vec<_>>());
+        let ring = RejectedLineLog::default();
+        ring.record((1..=600).map(row));
+        ring.record((601..=1_200).map(row));
+        let retained: Vec<u64> = ring.snapshot().iter().map(|r| r.line_number).collect();
+        assert_eq!(retained, (201..=1_200).collect::<Vec<_>>());
     }
 }

@@ -1,17 +1,19 @@
-//! What a write request asks for: which dialect it speaks, for which database, in which precision.
+//! Parses the path and query string of a write request into its dialect, database and precision.
 //!
-//! The path says the dialect, but for `/write`, where a client of InfluxDB 1 always names a database and one of QuestDB
-//! never does. Parameters that are empty count as absent, unknown ones are ignored: clients send many that mean nothing
-//! here (`org`, `consistency`, `no_sync`). Nothing is read from a body.
+//! The path determines the dialect, except on `/write`, where InfluxDB 1 clients always send `db`
+//! and QuestDB clients never do. Empty parameters count as absent. Unknown ones are ignored,
+//! because clients send many that do not apply here (`org`, `consistency`, `no_sync`). Parameters
+//! are never read from the body.
 
 use std::borrow::Cow;
 
-use model::schema::{DEFAULT_DATABASE, check_database_name};
+use model::schema::{DEFAULT_DATABASE, validate_database_name};
 
 use crate::error::Error;
 use crate::line_protocol::Precision;
 
-/// Whose habits a request has; it decides defaults and the words of errors, never what is stored.
+/// The write API that a request uses. It determines defaults and error wording, but not how points
+/// are stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Dialect {
     /// `/write?db=`.
@@ -25,8 +27,8 @@ pub enum Dialect {
 }
 
 impl Dialect {
-    /// The dialect of a request; `None` if the path is no write endpoint.
-    pub fn of(path: &str, query: &str) -> Option<Dialect> {
+    /// Detects the dialect of a request. Returns `None` if `path` is not a write endpoint.
+    pub fn detect(path: &str, query: &str) -> Option<Dialect> {
         match path {
             "/write" if form_urlencoded::parse(query.as_bytes()).any(|(name, _)| name == "db") => Some(Dialect::InfluxV1),
             "/write" => Some(Dialect::QuestDb),
@@ -37,108 +39,113 @@ impl Dialect {
     }
 }
 
-/// A write request without its body.
+/// The validated parameters of a write request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WriteRequest<'a> {
-    /// Whose habits it has.
+    /// The write API that the client uses.
     pub dialect: Dialect,
-    /// The database; not known to exist.
+    /// The target database, which may not exist.
     pub database: Cow<'a, str>,
-    /// The unit of times.
+    /// The unit of timestamps.
     pub precision: Precision,
-    /// Whether good lines are stored when others are refused.
+    /// Whether valid lines are stored when others are rejected.
     pub accept_partial: bool,
 }
 
-const PRECISIONS: &str = "use ns, us, ms, s, m, h, nanosecond, microsecond, millisecond, second or auto";
+const PRECISION_HINT: &str = "use ns, us, ms, s, m, h, nanosecond, microsecond, millisecond, second or auto";
 
 impl<'a> WriteRequest<'a> {
-    /// Reads path and query of a `POST`; `None` if the path is no write endpoint.
-    pub fn read(path: &str, query: &'a str) -> Option<Result<WriteRequest<'a>, (Dialect, Error)>> {
-        let dialect = Dialect::of(path, query)?;
+    /// Parses the path and query string of a `POST`. Returns `None` if `path` is not a write
+    /// endpoint. An error is paired with the dialect in which to report it.
+    pub fn parse(path: &str, query: &'a str) -> Option<Result<WriteRequest<'a>, (Dialect, Error)>> {
+        let dialect = Dialect::detect(path, query)?;
         if let Err(error) = check_encoding(query.as_bytes()) {
             return Some(Err((dialect, error)));
         }
-        let mut asked = Asked::default();
+        let mut raw = RawWriteParams::default();
         for (name, value) in form_urlencoded::parse(query.as_bytes()) {
             if value.is_empty() {
                 continue;
             }
             match &*name {
-                "db" if dialect != Dialect::InfluxV2 => asked.database = Some(value),
-                "bucket" if dialect == Dialect::InfluxV2 => asked.database = Some(value),
-                "rp" if path == "/write" => asked.retention_policy = Some(value),
-                "precision" => asked.precision = Some(value),
-                "accept_partial" if dialect == Dialect::InfluxV3 => asked.accept_partial = Some(value),
+                "db" if dialect != Dialect::InfluxV2 => raw.database = Some(value),
+                "bucket" if dialect == Dialect::InfluxV2 => raw.database = Some(value),
+                "rp" if path == "/write" => raw.retention_policy = Some(value),
+                "precision" => raw.precision = Some(value),
+                "accept_partial" if dialect == Dialect::InfluxV3 => raw.accept_partial = Some(value),
                 _ => {}
             }
         }
-        Some(asked.request(dialect).map_err(|error| (dialect, error)))
+        Some(raw.validate(dialect).map_err(|error| (dialect, error)))
     }
 }
 
 #[derive(Default)]
-struct Asked<'a> {
+struct RawWriteParams<'a> {
     database: Option<Cow<'a, str>>,
     retention_policy: Option<Cow<'a, str>>,
     precision: Option<Cow<'a, str>>,
     accept_partial: Option<Cow<'a, str>>,
 }
 
-impl<'a> Asked<'a> {
-    fn request(self, dialect: Dialect) -> Result<WriteRequest<'a>, Error> {
+impl<'a> RawWriteParams<'a> {
+    fn validate(self, dialect: Dialect) -> Result<WriteRequest<'a>, Error> {
         let precision = match self.precision.as_deref() {
             None if dialect == Dialect::InfluxV3 => Precision::Auto,
             None => Precision::Nanosecond,
-            Some(name) => Precision::named(name).ok_or_else(|| Error::bad_parameter("precision", name, PRECISIONS))?,
+            Some(name) => Precision::from_name(name).ok_or_else(|| Error::invalid_parameter("precision", name, PRECISION_HINT))?,
         };
         let accept_partial = match self.accept_partial.as_deref() {
             None => true,
-            Some(word) => parse_bool(word).ok_or_else(|| Error::bad_parameter("accept_partial", word, "use true or false"))?,
+            Some(value) => parse_bool(value).ok_or_else(|| Error::invalid_parameter("accept_partial", value, "use true or false"))?,
         };
         let mut database = self.database.unwrap_or(Cow::Borrowed(DEFAULT_DATABASE));
-        // As InfluxDB 3 does: a retention policy other than the default one is a database of its own.
+        // As in InfluxDB 3, a non-default retention policy maps to a separate database.
         if let Some(policy) = self.retention_policy.filter(|p| !is_default_policy(p)) {
             database = format!("{database}/{policy}").into();
         }
-        // As InfluxDB 1 calls its databases and policies where it speaks like InfluxDB 2.
+        // InfluxDB 1's v2 compatibility API names buckets `database/policy`.
         if dialect == Dialect::InfluxV2
-            && let Some((plain, policy)) = database.rsplit_once('/')
-            && !plain.is_empty()
+            && let Some((base_name, policy)) = database.rsplit_once('/')
+            && !base_name.is_empty()
             && is_default_policy(policy)
         {
-            let len = plain.len();
+            let len = base_name.len();
             database.to_mut().truncate(len);
         }
-        check_database_name(&database).map_err(Error::BadDatabase)?;
+        validate_database_name(&database).map_err(Error::InvalidDatabaseName)?;
         Ok(WriteRequest { dialect, database, precision, accept_partial })
     }
 }
 
-/// Whether a retention policy is the one that every database of InfluxDB 1 begins with, or none.
+/// Returns whether `name` is empty or names the default retention policy of InfluxDB 1.
 pub(crate) fn is_default_policy(name: &str) -> bool {
     matches!(name, "autogen" | "default" | "")
 }
 
-/// Refuses parameters that name a database and are no percent-encoded UTF-8: read with replacement letters, two different
-/// ones would be one database.
+/// Rejects parameters that can name a database and are not valid percent-encoded UTF-8. Lossy
+/// decoding could map two different names to the same database.
 pub(crate) fn check_encoding(pairs: &[u8]) -> Result<(), Error> {
-    // Most have nothing to decode.
+    // Fast path: nothing to decode.
     if pairs.is_ascii() && !pairs.contains(&b'%') {
         return Ok(());
     }
     let raw = pairs.split(|b| *b == b'&').filter(|pair| !pair.is_empty());
     for (raw, (name, _)) in raw.zip(form_urlencoded::parse(pairs)) {
-        let Some(name) = ["db", "bucket", "rp", "q"].into_iter().find(|known| *known == name) else { continue };
+        let Some(name) = ["db", "bucket", "rp", "q"].into_iter().find(|candidate| *candidate == name) else { continue };
         let value = raw.iter().position(|b| *b == b'=').map_or(&raw[raw.len()..], |at| &raw[at + 1..]);
-        if !is_encoded(value) {
-            return Err(Error::bad_parameter(name, &String::from_utf8_lossy(value), "percent-encode its UTF-8, and a % itself as %25"));
+        if !is_percent_encoded_utf8(value) {
+            return Err(Error::invalid_parameter(
+                name,
+                &String::from_utf8_lossy(value),
+                "use percent-encoded UTF-8, with a literal % as %25",
+            ));
         }
     }
     Ok(())
 }
 
-fn is_encoded(value: &[u8]) -> bool {
+fn is_percent_encoded_utf8(value: &[u8]) -> bool {
     let mut decoded = Vec::with_capacity(value.len());
     let mut bytes = value.iter();
     while let Some(&byte) = bytes.next() {
@@ -153,8 +160,8 @@ fn is_encoded(value: &[u8]) -> bool {
     std::str::from_utf8(&decoded).is_ok()
 }
 
-fn parse_bool(word: &str) -> Option<bool> {
-    match word {
+fn parse_bool(value: &str) -> Option<bool> {
+    match value {
         "true" | "True" | "TRUE" | "t" | "1" => Some(true),
         "false" | "False" | "FALSE" | "f" | "0" => Some(false),
         _ => None,
@@ -165,16 +172,16 @@ fn parse_bool(word: &str) -> Option<bool> {
 mod tests {
     use super::*;
 
-    fn read<'a>(path: &str, query: &'a str) -> WriteRequest<'a> {
-        WriteRequest::read(path, query).expect("an endpoint").expect("good parameters")
+    fn parse<'a>(path: &str, query: &'a str) -> WriteRequest<'a> {
+        WriteRequest::parse(path, query).expect("an endpoint").expect("good parameters")
     }
 
-    fn refusal(path: &str, query: &str) -> String {
-        WriteRequest::read(path, query).expect("an endpoint").expect_err("bad parameters").1.to_string()
+    fn parse_error(path: &str, query: &str) -> String {
+        WriteRequest::parse(path, query).expect("an endpoint").expect_err("bad parameters").1.to_string()
     }
 
     #[test]
-    fn the_path_and_db_tell_the_dialect() {
+    fn path_and_db_parameter_determine_the_dialect() {
         for (path, query, dialect) in [
             ("/write", "db=x", Dialect::InfluxV1),
             ("/write", "db=", Dialect::InfluxV1),
@@ -183,34 +190,34 @@ mod tests {
             ("/api/v2/write", "db=x", Dialect::InfluxV2),
             ("/api/v3/write_lp", "", Dialect::InfluxV3),
         ] {
-            assert_eq!(read(path, query).dialect, dialect, "{path}?{query}");
+            assert_eq!(parse(path, query).dialect, dialect, "{path}?{query}");
         }
-        assert!(WriteRequest::read("/api/v3/write", "db=x").is_none());
+        assert!(WriteRequest::parse("/api/v3/write", "db=x").is_none());
     }
 
     #[test]
     fn empty_parameters_count_as_absent() {
-        let request = read("/write", "db=&rp=&precision=&consistency=&u=&p=");
+        let request = parse("/write", "db=&rp=&precision=&consistency=&u=&p=");
         let absent =
             WriteRequest { dialect: Dialect::InfluxV1, database: "default".into(), precision: Precision::Nanosecond, accept_partial: true };
         assert_eq!(request, absent);
-        assert_eq!(read("/api/v2/write", "org=&bucket=&precision=").database, "default");
-        assert_eq!(read("/api/v3/write_lp", "db=&precision=&accept_partial=&no_sync=").precision, Precision::Auto);
+        assert_eq!(parse("/api/v2/write", "org=&bucket=&precision=").database, "default");
+        assert_eq!(parse("/api/v3/write_lp", "db=&precision=&accept_partial=&no_sync=").precision, Precision::Auto);
     }
 
     #[test]
     fn each_endpoint_has_its_own_name_for_the_database() {
-        assert_eq!(read("/api/v2/write", "org=o&bucket=home%20office").database, "home office");
-        assert_eq!(read("/api/v3/write_lp", "db=fleet&bucket=x").database, "fleet");
-        assert_eq!(read("/write", "db=fleet").database, "fleet");
+        assert_eq!(parse("/api/v2/write", "org=o&bucket=home%20office").database, "home office");
+        assert_eq!(parse("/api/v3/write_lp", "db=fleet&bucket=x").database, "fleet");
+        assert_eq!(parse("/write", "db=fleet").database, "fleet");
     }
 
     #[test]
-    fn a_retention_policy_is_a_database_of_its_own() {
-        assert_eq!(read("/write", "db=d&rp=autogen").database, "d");
-        assert_eq!(read("/write", "db=d&rp=default").database, "d");
-        assert_eq!(read("/write", "rp=&db=d").database, "d");
-        assert_eq!(read("/write", "rp=two_weeks&db=d").database, "d/two_weeks");
+    fn retention_policy_maps_to_a_separate_database() {
+        assert_eq!(parse("/write", "db=d&rp=autogen").database, "d");
+        assert_eq!(parse("/write", "db=d&rp=default").database, "d");
+        assert_eq!(parse("/write", "rp=&db=d").database, "d");
+        assert_eq!(parse("/write", "rp=two_weeks&db=d").database, "d/two_weeks");
         for (bucket, database) in [
             ("d/autogen", "d"),
             ("d/default", "d"),
@@ -219,41 +226,44 @@ mod tests {
             ("/autogen", "/autogen"),
             ("autogen", "autogen"),
         ] {
-            assert_eq!(read("/api/v2/write", &format!("bucket={bucket}")).database, database, "{bucket}");
+            assert_eq!(parse("/api/v2/write", &format!("bucket={bucket}")).database, database, "{bucket}");
         }
-        // Elsewhere a policy has a parameter of its own, or none.
-        assert_eq!(read("/write", "db=d/autogen").database, "d/autogen");
-        assert_eq!(read("/api/v3/write_lp", "db=d/autogen").database, "d/autogen");
+        // The other endpoints have a separate policy parameter, or none.
+        assert_eq!(parse("/write", "db=d/autogen").database, "d/autogen");
+        assert_eq!(parse("/api/v3/write_lp", "db=d/autogen").database, "d/autogen");
     }
 
     #[test]
-    fn two_names_are_never_read_as_one() {
+    fn invalid_percent_encoding_is_rejected() {
         for query in ["db=%ff", "db=%fe", "db=%zz", "db=%", "db=%4", "precision=s&db=a%c3", "&rp=%ff&db=d", "d%62=%zz"] {
-            let error = refusal("/write", query);
+            let error = parse_error("/write", query);
             assert!(error.contains("percent-encode its UTF-8"), "{query}: {error}");
         }
         assert_eq!(
-            refusal("/api/v2/write", "bucket=%zz"),
+            parse_error("/api/v2/write", "bucket=%zz"),
             "parameter 'bucket' cannot be '%zz': percent-encode its UTF-8, and a % itself as %25"
         );
-        assert_eq!(read("/write", "db=%25zz").database, "%zz");
-        assert_eq!(read("/write", "db=a+b%20c%C3%BC").database, "a b c\u{fc}");
-        // A password is nobody's name.
-        assert_eq!(read("/write", "db=d&u=any&p=100%").database, "d");
+        assert_eq!(parse("/write", "db=%25zz").database, "%zz");
+        assert_eq!(parse("/write", "db=a+b%20c%C3%BC").database, "a b c\u{fc}");
+        // Passwords are not validated.
+        assert_eq!(parse("/write", "db=d&u=any&p=100%").database, "d");
     }
 
     #[test]
-    fn bad_values_are_named() {
+    fn invalid_values_are_named_in_the_error() {
         assert_eq!(
-            refusal("/write", "db=d&precision=d"),
+            parse_error("/write", "db=d&precision=d"),
             "parameter 'precision' cannot be 'd': use ns, us, ms, s, m, h, nanosecond, microsecond, millisecond, second or auto"
         );
-        assert_eq!(refusal("/api/v3/write_lp", "accept_partial=maybe"), "parameter 'accept_partial' cannot be 'maybe': use true or false");
-        assert_eq!(refusal("/write", "db=system"), "database name 'system' is reserved");
-        assert_eq!(refusal("/write", "db=a%00b"), "database name 'a\0b' has a control character");
+        assert_eq!(
+            parse_error("/api/v3/write_lp", "accept_partial=maybe"),
+            "parameter 'accept_partial' cannot be 'maybe': use true or false"
+        );
+        assert_eq!(parse_error("/write", "db=system"), "database name 'system' is reserved");
+        assert_eq!(parse_error("/write", "db=a%00b"), "database name 'a\0b' has a control character");
         let long = "x".repeat(256);
         assert_eq!(
-            refusal("/api/v2/write", &format!("bucket={long}")),
+            parse_error("/api/v2/write", &format!("bucket={long}")),
             format!("database name '{}' is longer than 255 bytes (limit max_name_bytes, fixed)", "x".repeat(64))
         );
     }

@@ -1,40 +1,42 @@
-//! How many refusals a second are told in the log: where a shard is lost, thousands of requests meet the same.
+//! Rate limiter for logging failed requests. When a shard is unavailable, thousands of requests
+//! fail with the same error.
 
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// So many are told
-const TOLD: u64 = 10;
-/// within so long.
-const WITHIN: Duration = Duration::from_secs(1);
+/// Maximum number of messages logged per window.
+const MAX_PER_WINDOW: u64 = 10;
+/// Length of a rate-limiting window.
+const WINDOW: Duration = Duration::from_secs(1);
 
-/// Counts what is told, and what is not.
-pub(crate) struct Warnings(Mutex<Counts>);
+/// A fixed-window log rate limiter that counts suppressed messages.
+pub(crate) struct LogLimiter(Mutex<WindowCounts>);
 
-struct Counts {
-    since: Option<Instant>,
-    told: u64,
-    left_out: u64,
+struct WindowCounts {
+    window_start: Option<Instant>,
+    logged: u64,
+    suppressed: u64,
 }
 
-impl Warnings {
-    pub(crate) const fn new() -> Warnings {
-        Warnings(Mutex::new(Counts { since: None, told: 0, left_out: 0 }))
+impl LogLimiter {
+    pub(crate) const fn new() -> LogLimiter {
+        LogLimiter(Mutex::new(WindowCounts { window_start: None, logged: 0, suppressed: 0 }))
     }
 
-    /// If one more may be told now: how many were left out since the last.
-    pub(crate) fn may_tell(&self, now: Instant) -> Option<u64> {
+    /// Returns `None` if the message must be suppressed. Otherwise returns the number of messages
+    /// suppressed since the last one that was logged.
+    pub(crate) fn try_acquire(&self, now: Instant) -> Option<u64> {
         let mut counts = self.0.lock();
-        if counts.since.is_none_or(|since| now >= since + WITHIN) {
-            (counts.since, counts.told) = (Some(now), 0);
+        if counts.window_start.is_none_or(|window_start| now >= window_start + WINDOW) {
+            (counts.window_start, counts.logged) = (Some(now), 0);
         }
-        if counts.told == TOLD {
-            counts.left_out += 1;
+        if counts.logged == MAX_PER_WINDOW {
+            counts.suppressed += 1;
             return None;
         }
-        counts.told += 1;
-        Some(std::mem::take(&mut counts.left_out))
+        counts.logged += 1;
+        Some(std::mem::take(&mut counts.suppressed))
     }
 }
 
@@ -43,9 +45,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_left_out_is_counted_by_the_next_that_is_told() {
-        let (warnings, now) = (Warnings::new(), Instant::now());
-        assert_eq!((0..1_000).filter_map(|_| warnings.may_tell(now)).collect::<Vec<_>>(), [0; 10]);
-        assert_eq!([(); 2].map(|()| warnings.may_tell(now + WITHIN)), [Some(990), Some(0)]);
+    fn next_logged_message_reports_suppressed_count() {
+        let (limiter, now) = (LogLimiter::new(), Instant::now());
+        assert_eq!((0..1_000).filter_map(|_| limiter.try_acquire(now)).collect::<Vec<_>>(), [0; 10]);
+        assert_eq!([(); 2].map(|()| limiter.try_acquire(now + WINDOW)), [Some(990), Some(0)]);
     }
 }

@@ -1,4 +1,4 @@
-//! Replays what fuzzing has kept (`fuzz/corpus`): no input that once taught something is forgotten.
+//! Replays the fuzzing corpus (`fuzz/corpus`) as regression tests.
 
 use std::path::Path;
 
@@ -8,23 +8,23 @@ mod http_body;
 mod line_protocol;
 
 fn replay(target: &str, check: fn(&[u8])) {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus").join(target);
-    let mut files: Vec<_> = folder.read_dir().expect("the corpus is there").map(|f| f.expect("a file").path()).collect();
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus").join(target);
+    let mut files: Vec<_> = directory.read_dir().expect("failed to list the corpus").map(|f| f.expect("a file").path()).collect();
     files.sort();
-    assert!(!files.is_empty(), "{} holds inputs", folder.display());
+    assert!(!files.is_empty(), "{} is empty", directory.display());
     for file in files {
-        // The test's output names the input that fails.
+        // Print the path so that the test output identifies a failing input.
         println!("{}", file.display());
-        check(&std::fs::read(&file).expect("an input can be read"));
+        check(&std::fs::read(&file).expect("failed to read the input"));
     }
 }
 
 #[test]
-fn kept_inputs_of_line_protocol_hold() {
+fn line_protocol_corpus_passes() {
     replay("line_protocol", line_protocol::check);
 }
 
 #[test]
-fn kept_inputs_of_http_body_hold() {
+fn http_body_corpus_passes() {
     replay("http_body", http_body::check);
 }

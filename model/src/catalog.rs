@@ -1,4 +1,4 @@
-//! Which databases and tables there are, by name and by number.
+//! The catalog of databases and tables, with lookup by name and by id.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
@@ -9,47 +9,48 @@ use serde::{Deserialize, Serialize};
 use crate::ids::{DatabaseId, TableId};
 use crate::schema::TableSchema;
 
-/// One database.
+/// The schema of one database.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DatabaseSchema {
-    /// Its number.
+    /// Database id.
     pub id: DatabaseId,
-    /// Its name.
+    /// Database name.
     pub name: Arc<str>,
-    /// The tag by which its points are routed; fixed when it is created.
+    /// The tag whose value determines a point's shard. Fixed at creation.
     pub routing_tag: Arc<str>,
-    /// How long rows are kept, in nanoseconds; `None` keeps them for ever.
+    /// Retention period in nanoseconds; `None` retains rows indefinitely.
     pub retention_ns: Option<i64>,
-    /// Its tables by name.
+    /// Tables by name.
     pub tables: BTreeMap<Arc<str>, Arc<TableSchema>>,
 }
 
-/// All databases as agreed at one point of the metadata group's log.
+/// All databases as of one index of the metadata Raft log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Catalog {
-    /// Grows with each change.
+    /// Incremented on every change.
     pub version: u64,
     /// Databases by name.
     pub databases: BTreeMap<Arc<str>, Arc<DatabaseSchema>>,
-    /// The number that the next new table gets: they only grow, so that one who does not know a table knows why.
+    /// Id of the next table to be created. Ids only increase, so a dropped table can be
+    /// distinguished from one that is newer than this catalog.
     #[serde(default)]
     pub next_table: u32,
-    /// Where each table is, by its number.
+    /// Index of tables by id.
     #[serde(skip)]
     pub index: TableIndex,
 }
 
-/// The names of each table and its database by its number: made when first asked for, and by each copy of a catalog anew.
+/// Maps table ids to database and table names. Built on first use; a clone starts empty.
 ///
-/// Who changes a catalog in place empties it. A name that it gives is looked at before it is believed, and a table that it does not
-/// have is looked for: it makes answers fast and never other ones.
+/// Code that mutates a catalog in place should reset it. Hits are verified and misses fall back to
+/// a scan, so a stale index affects only speed, never results.
 #[derive(Default)]
 pub struct TableIndex {
-    names: OnceLock<HashMap<TableId, Names>>,
+    names: OnceLock<HashMap<TableId, QualifiedName>>,
 }
 
-/// A database's name and a table's.
-type Names = (Arc<str>, Arc<str>);
+/// A database name and a table name.
+type QualifiedName = (Arc<str>, Arc<str>);
 
 impl Clone for TableIndex {
     fn clone(&self) -> TableIndex {
@@ -72,24 +73,25 @@ impl fmt::Debug for TableIndex {
 }
 
 impl Catalog {
-    /// The database of this name.
+    /// Returns the database with the given name.
     pub fn database(&self, name: &str) -> Option<&Arc<DatabaseSchema>> {
         self.databases.get(name)
     }
 
-    /// Whether a table was there and is no more. One that is not there may also be too new for this catalog.
-    pub fn has_forgotten(&self, id: TableId) -> bool {
+    /// Returns whether the table existed and has been dropped. Returns false for a table that is
+    /// newer than this catalog.
+    pub fn is_dropped(&self, id: TableId) -> bool {
         id.0 < self.next_table && self.table(id).is_none()
     }
 
-    /// The database and table of this table id.
+    /// Returns the table with the given id, and its database.
     pub fn table(&self, id: TableId) -> Option<(&Arc<DatabaseSchema>, &Arc<TableSchema>)> {
         let names = self.index.names.get_or_init(|| self.tables().map(|(d, t)| (t.id, (d.name.clone(), t.name.clone()))).collect());
-        let named = names.get(&id).and_then(|(database, table)| {
+        let indexed = names.get(&id).and_then(|(database, table)| {
             let database = self.databases.get(database)?;
             database.tables.get(table).filter(|t| t.id == id).map(|t| (database, t))
         });
-        named.or_else(|| self.tables().find(|(_, t)| t.id == id))
+        indexed.or_else(|| self.tables().find(|(_, t)| t.id == id))
     }
 
     fn tables(&self) -> impl Iterator<Item = (&Arc<DatabaseSchema>, &Arc<TableSchema>)> {
@@ -102,12 +104,12 @@ mod tests {
     use super::*;
     use crate::schema::DEFAULT_ROUTING_TAG;
 
-    /// A catalog of these databases, each with tables of these numbers.
+    /// Builds a catalog from database names and their table ids.
     fn catalog(databases: &[(&str, &[u32])]) -> Catalog {
         let database = |&(name, tables): &(&str, &[u32])| {
             let id = DatabaseId(name.len() as u32);
-            let named = |&n: &u32| (Arc::from(format!("t{n}")), Arc::new(TableSchema::new(TableId(n), id, format!("t{n}").into())));
-            let tables = tables.iter().map(named).collect();
+            let table_entry = |&n: &u32| (Arc::from(format!("t{n}")), Arc::new(TableSchema::new(TableId(n), id, format!("t{n}").into())));
+            let tables = tables.iter().map(table_entry).collect();
             let database = DatabaseSchema { id, name: name.into(), routing_tag: DEFAULT_ROUTING_TAG.into(), retention_ns: None, tables };
             (Arc::from(name), Arc::new(database))
         };
@@ -115,24 +117,24 @@ mod tests {
     }
 
     #[test]
-    fn a_table_is_found_by_its_number_whatever_became_of_the_catalog_since() {
+    fn lookup_by_id_is_correct_with_a_stale_index() {
         fn names(catalog: &Catalog, id: u32) -> Option<(&str, &str)> {
             catalog.table(TableId(id)).map(|(database, table)| (&*database.name, &*table.name))
         }
-        let mut one = catalog(&[("a", &[1, 2]), ("bb", &[3])]);
-        assert_eq!([1, 2, 3, 4].map(|id| names(&one, id)), [Some(("a", "t1")), Some(("a", "t2")), Some(("bb", "t3")), None]);
-        // Changed in place: a table is gone, another has its name, and one is new.
-        one.databases = catalog(&[("a", &[2, 4]), ("bb", &[])]).databases;
-        Arc::make_mut(one.databases.get_mut("a").unwrap()).tables.insert("t1".into(), Arc::new(table_of(9)));
-        for catalog in [&one, &one.clone()] {
+        let mut original = catalog(&[("a", &[1, 2]), ("bb", &[3])]);
+        assert_eq!([1, 2, 3, 4].map(|id| names(&original, id)), [Some(("a", "t1")), Some(("a", "t2")), Some(("bb", "t3")), None]);
+        // Mutate in place: drop tables, reuse the name of one, and add a new one.
+        original.databases = catalog(&[("a", &[2, 4]), ("bb", &[])]).databases;
+        Arc::make_mut(original.databases.get_mut("a").unwrap()).tables.insert("t1".into(), Arc::new(table_with_id(9)));
+        for catalog in [&original, &original.clone()] {
             assert_eq!([1, 2, 3, 4].map(|id| names(catalog, id)), [None, Some(("a", "t2")), None, Some(("a", "t4"))]);
             assert_eq!(names(catalog, 9), Some(("a", "t1")));
-            assert!(catalog.has_forgotten(TableId(1)) && !catalog.has_forgotten(TableId(9)) && !catalog.has_forgotten(TableId(100)));
+            assert!(catalog.is_dropped(TableId(1)) && !catalog.is_dropped(TableId(9)) && !catalog.is_dropped(TableId(100)));
         }
-        assert_eq!(one, one.clone());
+        assert_eq!(original, original.clone());
     }
 
-    fn table_of(id: u32) -> TableSchema {
+    fn table_with_id(id: u32) -> TableSchema {
         TableSchema::new(TableId(id), DatabaseId(1), "t1".into())
     }
 }

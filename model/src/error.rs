@@ -1,24 +1,25 @@
-//! The three kinds of trouble, by what the caller can do about them, and bytes that cannot be read.
+//! Error classification shared by all crates, and the decoding error.
 
 use thiserror::Error;
 
-/// What the one who gets an error can do about it.
+/// Classifies an error by what the caller can do about it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ErrorKind {
-    /// The request can never succeed as it stands (4xx).
-    YourRequest,
-    /// The same request may succeed later (503 with `Retry-After`).
-    TryAgain,
-    /// The shard is damaged and takes no part until it is repaired (500).
-    Broken,
+    /// The request is invalid and will never succeed unchanged (4xx).
+    InvalidRequest,
+    /// The failure is transient; the same request may succeed later (503 with `Retry-After`).
+    Unavailable,
+    /// An internal failure, such as a corrupt shard that is out of service until it is repaired
+    /// (500).
+    Internal,
 }
 
-/// Bytes that are not what they should be: a cut off, foreign or damaged batch.
+/// Error returned for truncated, corrupt or unrecognized input.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[error("malformed {what} at byte {at}")]
+#[error("malformed {element} at byte {offset}")]
 pub struct DecodeError {
-    /// The part of the encoding that did not make sense.
-    pub what: &'static str,
-    /// Where in the input the decoder stood.
-    pub at: usize,
+    /// The element of the encoding that is invalid.
+    pub element: &'static str,
+    /// Byte offset in the input at which decoding failed.
+    pub offset: usize,
 }

@@ -1,4 +1,4 @@
-//! Numbers that must not be mixed up are types.
+//! Newtypes for identifiers and counters, so that they cannot be confused.
 
 use std::fmt;
 
@@ -20,44 +20,47 @@ macro_rules! id {
 }
 
 id! {
-    /// A node: one process, by the number that the metadata group gave its name.
+    /// Id of a node (one process), assigned to its name by the metadata group.
     NodeId(u64)
 }
 id! {
-    /// A shard: one range of device hashes, one raft group. The metadata group has no `ShardId`.
+    /// Id of a shard: one range of routing hashes and one Raft group. The metadata group has no
+    /// `ShardId`.
     ShardId(u32)
 }
 id! {
-    /// One replica's own number (a random UUID as an integer): a replica on an empty disk is a new replica.
+    /// Id of a replica (a random UUID as an integer). A replica that starts on an empty disk gets a
+    /// new id.
     ReplicaId(u128)
 }
 id! {
-    /// The period in which one replica may order writes.
+    /// A Raft term: a period with at most one leader.
     Term(u64)
 }
 id! {
-    /// Position of a record in one log; the first record has index 0.
+    /// Position of a record in a log. The first record has index 0.
     LogIndex(u64)
 }
 id! {
-    /// Version of the shard map, or of one shard's range.
+    /// Version of the shard map, or of one shard's hash range.
     Epoch(u64)
 }
 id! {
-    /// A database; never reused.
+    /// Id of a database. Never reused.
     DatabaseId(u32)
 }
 id! {
-    /// A table, unique over all databases; never reused.
+    /// Id of a table, unique across all databases. Never reused.
     TableId(u32)
 }
 id! {
-    /// A column of one table; never reused. 0 is the table's routing tag, whether or not a point has used it yet.
+    /// Id of a column within its table. Never reused. 0 is reserved for the routing tag, even if no
+    /// point has used it yet.
     ColumnId(u16)
 }
 
 impl LogIndex {
-    /// The index after this one.
+    /// Returns the following index.
     pub fn next(self) -> LogIndex {
         LogIndex(self.0 + 1)
     }

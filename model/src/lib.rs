@@ -1,18 +1,19 @@
-//! The nouns: what a point, a batch and a schema are, and how they become bytes.
+//! The data model: points, batches and schemas, and their binary encodings.
 //!
-//! Everything here is a value. This crate does no IO, has no async and no clock, so that the parser, the log, the
-//! memtable and the query leaf agree on what a row is without knowing of each other.
+//! This crate contains only value types. It has no I/O, no async code and no clock. It lets the
+//! parser, the WAL, the memtable and the query scan share one definition of a row without depending
+//! on each other.
 //!
-//! | file | noun |
+//! | Module | Contents |
 //! |---|---|
-//! | [`ids`] | numbers that must not be mixed up |
-//! | [`point`] | [`Timestamp`], [`FieldValue`], [`SeriesKey`], the hash a device is routed by |
-//! | [`batch`] | [`PointBatch`]: the columns of one table on their way together, and their byte encoding |
-//! | [`schema`] | [`TableSchema`], what happens when two schemas meet, names that nothing may have |
-//! | [`catalog`] | [`DatabaseSchema`], [`Catalog`]: which tables there are |
-//! | [`secret_hash`](mod@secret_hash) | the hash by which tables in memory find texts that others chose |
-//! | [`touch`](mod@touch) | how such tables ask for many texts at once |
-//! | [`error`] | the three kinds of trouble, and bytes that cannot be read |
+//! | [`ids`] | Identifier newtypes |
+//! | [`point`] | [`Timestamp`], [`FieldValue`], [`SeriesKey`] and the routing hash |
+//! | [`batch`] | [`PointBatch`], a columnar batch for one table, and its encoding |
+//! | [`schema`] | [`TableSchema`], schema conflicts and name validation |
+//! | [`catalog`] | [`DatabaseSchema`] and [`Catalog`] |
+//! | [`keyed_hash`](mod@keyed_hash) | Flooding-resistant hash for in-memory hash tables |
+//! | [`prefetch`](mod@prefetch) | Software prefetch for batched hash table lookups |
+//! | [`error`] | [`ErrorKind`] and [`DecodeError`] |
 
 pub mod batch;
 pub mod catalog;
@@ -29,5 +30,5 @@ pub use error::{DecodeError, ErrorKind};
 pub use ids::{ColumnId, DatabaseId, Epoch, LogIndex, NodeId, ReplicaId, ShardId, TableId, Term};
 pub use point::{FieldValue, SeriesKey, Timestamp, routing_hash};
 pub use schema::{Column, ColumnKind, ColumnType, TableSchema};
-pub use secret_hash::secret_hash;
-pub use touch::touch;
+pub use secret_hash::keyed_hash;
+pub use touch::prefetch;

@@ -1,8 +1,9 @@
-//! One point: its time, its values, the series it belongs to, and the order in which two writes of one row merge.
+//! The components of a point: timestamp, field values and series key.
 //!
-//! A row's identity is table + [`SeriesKey`] + [`Timestamp`]. Two writes of one row merge field by field: the write with
-//! the higher (log index, position in its batch) wins each field that it carries; a field that it does not carry keeps its
-//! older value. That order is given by where a write stands in its shard's log, never by a clock.
+//! A row is identified by its table, [`SeriesKey`] and [`Timestamp`]. Two writes to the same row
+//! merge field by field: the write with the higher (log index, position in batch) wins for each
+//! field that it contains, and other fields keep their older values. The order comes from the
+//! shard's log, never from a clock.
 
 use std::fmt;
 
@@ -13,7 +14,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use crate::error::DecodeError;
 use crate::ids::DatabaseId;
 
-/// Nanoseconds since 1970-01-01T00:00:00Z; negative before.
+/// Nanoseconds since the Unix epoch (1970-01-01T00:00:00Z); negative for earlier times.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Timestamp(pub i64);
@@ -22,18 +23,18 @@ impl Timestamp {
     /// Nanoseconds in a day.
     pub const DAY: i64 = 86_400_000_000_000;
 
-    /// The UTC day this instant lies in, counted from 1970-01-01 (negative before).
+    /// Returns the UTC day of this timestamp, as days since 1970-01-01 (negative for earlier days).
     pub fn day(self) -> i32 {
         self.0.div_euclid(Self::DAY) as i32
     }
 
-    /// As people read it: RFC 3339 in UTC, with none, three, six or nine digits of a fraction, as many as it needs.
+    /// Formats the timestamp as RFC 3339 in UTC, with 0, 3, 6 or 9 fractional digits as needed.
     pub fn to_rfc3339(self) -> String {
         DateTime::from_timestamp_nanos(self.0).to_rfc3339_opts(SecondsFormat::AutoSi, true)
     }
 }
 
-/// One field's value.
+/// The value of one field.
 #[derive(Clone, Debug, PartialEq)]
 pub enum FieldValue {
     /// 64-bit float; never NaN or infinite.
@@ -44,33 +45,35 @@ pub enum FieldValue {
     U64(u64),
     /// Boolean.
     Bool(bool),
-    /// UTF-8 text.
+    /// UTF-8 string.
     Str(String),
 }
 
-/// The exact tag set of a series as one byte string whose order is the order of files: routing tag, other tags.
+/// The tag set of a series, encoded as a byte string that sorts in file order: routing tag first,
+/// then the other tags.
 ///
 /// ```text
-/// key = component(position 0) component(position 1) …            trailing absent components are left out
-/// component = 0x00                                               the series has no such tag
+/// key = component(position 0) component(position 1) …            trailing absent components are omitted
+/// component = 0x00                                               the tag is absent
 ///           | 0x01 value-bytes(0x00 written as 0x00 0xff) 0x00 0x00
 /// ```
 ///
-/// Position 0 is the routing tag, the others follow in the order in which the table got them
-/// ([`ColumnKind::Tag`](crate::ColumnKind::Tag)). Comparing keys as bytes equals comparing tag by tag with absent first;
-/// a tag column that a table gets later neither changes nor reorders older keys.
+/// Position 0 is the routing tag. The other tags follow in the order in which they were added to
+/// the table ([`ColumnKind::Tag`](crate::ColumnKind::Tag)). Comparing keys bytewise is equivalent
+/// to comparing tag by tag, with absent tags first. Adding a tag column to a table neither changes
+/// nor reorders existing keys.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SeriesKey(Vec<u8>);
 
 impl SeriesKey {
-    /// The key of the tag values given by position; `None` where the series lacks the tag.
+    /// Builds a key from tag values in position order, with `None` for absent tags.
     pub fn new<'a>(tags: impl IntoIterator<Item = Option<&'a str>>) -> SeriesKey {
         let mut key = Vec::with_capacity(64);
         write_key(&mut key, tags);
         SeriesKey(key)
     }
 
-    /// The encoded bytes.
+    /// Returns the encoded bytes.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
@@ -82,7 +85,7 @@ impl fmt::Debug for SeriesKey {
     }
 }
 
-/// Appends the key of the tag values given by position to `out` (see [`SeriesKey`]); `out` is not cleared.
+/// Appends to `out` the key for the tag values in position order (see [`SeriesKey`]).
 pub fn write_key<'a>(out: &mut Vec<u8>, tags: impl IntoIterator<Item = Option<&'a str>>) {
     let mut absent = 0;
     for tag in tags {
@@ -97,7 +100,8 @@ pub fn write_key<'a>(out: &mut Vec<u8>, tags: impl IntoIterator<Item = Option<&'
     }
 }
 
-/// Appends one present component to a key. The caller has written the absent ones before it as 0x00 each.
+/// Appends the component for a present tag. The caller must already have written 0x00 for each
+/// preceding absent tag.
 #[inline]
 pub fn write_key_component(out: &mut Vec<u8>, value: &[u8]) {
     out.push(1);
@@ -114,25 +118,25 @@ pub fn write_key_component(out: &mut Vec<u8>, value: &[u8]) {
     out.extend_from_slice(&[0, 0]);
 }
 
-/// Reads the components of a [`SeriesKey`]'s bytes in order of position.
+/// Iterator over the tag values of an encoded [`SeriesKey`], in position order.
 ///
-/// Yields `Ok(None)` for an absent tag, `Err` once and then nothing where the bytes are no key.
+/// Yields `Ok(None)` for an absent tag. If the key is malformed, yields one `Err` and then ends.
 #[derive(Clone, Debug)]
 pub struct KeyTags<'a> {
     bytes: &'a [u8],
-    at: usize,
+    offset: usize,
 }
 
 impl<'a> KeyTags<'a> {
-    /// Reads `bytes` from the start.
+    /// Creates an iterator over the encoded key `bytes`.
     pub fn new(bytes: &'a [u8]) -> KeyTags<'a> {
-        KeyTags { bytes, at: 0 }
+        KeyTags { bytes, offset: 0 }
     }
 
     fn fail(&mut self) -> DecodeError {
-        let at = self.at;
-        self.at = self.bytes.len();
-        DecodeError { what: "series key", at }
+        let offset = self.offset;
+        self.offset = self.bytes.len();
+        DecodeError { element: "series key", offset }
     }
 }
 
@@ -140,14 +144,14 @@ impl<'a> Iterator for KeyTags<'a> {
     type Item = Result<Option<std::borrow::Cow<'a, str>>, DecodeError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let marker = *self.bytes.get(self.at)?;
+        let marker = *self.bytes.get(self.offset)?;
         match marker {
             0 => {
-                self.at += 1;
+                self.offset += 1;
                 Some(Ok(None))
             }
             1 => {
-                let start = self.at + 1;
+                let start = self.offset + 1;
                 let rest = &self.bytes[start..];
                 let mut unescaped: Option<Vec<u8>> = None;
                 let mut from = 0;
@@ -157,7 +161,7 @@ impl<'a> Iterator for KeyTags<'a> {
                     };
                     match rest.get(zero + 1) {
                         Some(0) => {
-                            self.at = start + zero + 2;
+                            self.offset = start + zero + 2;
                             let value = match unescaped {
                                 None => std::str::from_utf8(&rest[..zero]).ok().map(std::borrow::Cow::Borrowed),
                                 Some(mut bytes) => {
@@ -183,10 +187,12 @@ impl<'a> Iterator for KeyTags<'a> {
     }
 }
 
-/// The 64-bit hash by which a series is routed to its shard: xxh3 of the routing tag's key component, seeded with the
-/// database; of the whole key where the series has no routing tag.
+/// Returns the 64-bit hash that routes a series to its shard: xxh3 of the routing tag's key
+/// component, seeded with the database id. If the series has no routing tag, the entire key is
+/// hashed.
 ///
-/// Hashing the encoded component rather than the bare value keeps this one pass over bytes that are already at hand.
+/// Hashing the encoded component instead of the raw value avoids unescaping and needs only one pass
+/// over the key.
 #[inline]
 pub fn routing_hash(database: DatabaseId, key: &[u8]) -> u64 {
     let seed = u64::from(database.0);
@@ -207,7 +213,7 @@ pub fn routing_hash(database: DatabaseId, key: &[u8]) -> u64 {
     }
 }
 
-/// The hash of a routing tag value as [`routing_hash`] gives it for every series that carries it.
+/// Returns the [`routing_hash`] of every series whose routing tag has the given value.
 pub fn routing_hash_of_tag(database: DatabaseId, value: &str) -> u64 {
     let mut key = Vec::with_capacity(value.len() + 3);
     write_key_component(&mut key, value.as_bytes());
@@ -237,20 +243,20 @@ mod tests {
 
     proptest! {
         #[test]
-        fn key_gives_back_its_tags(tags in any_tags()) {
+        fn key_round_trips_its_tags(tags in any_tags()) {
             let key = SeriesKey::new(tags.iter().map(|t| t.as_deref()));
             prop_assert_eq!(tags_of(&key), trimmed(tags));
         }
 
         #[test]
-        fn keys_order_like_their_tags_with_absent_first(a in any_tags(), b in any_tags()) {
+        fn keys_sort_like_their_tags_with_absent_first(a in any_tags(), b in any_tags()) {
             let (a, b) = (trimmed(a), trimmed(b));
             let keys = (SeriesKey::new(a.iter().map(|t| t.as_deref())), SeriesKey::new(b.iter().map(|t| t.as_deref())));
             prop_assert_eq!(keys.0.cmp(&keys.1), a.cmp(&b));
         }
 
         #[test]
-        fn a_device_is_routed_alike_whatever_its_other_tags(device in "[\u{0}a-c]{1,5}", rest in any_tags()) {
+        fn routing_hash_ignores_other_tags(device in "[\u{0}a-c]{1,5}", rest in any_tags()) {
             let tags = std::iter::once(Some(device.as_str())).chain(rest.iter().map(|t| t.as_deref()));
             let key = SeriesKey::new(tags);
             let database = DatabaseId(7);
@@ -258,29 +264,29 @@ mod tests {
         }
 
         #[test]
-        fn foreign_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..64)) {
+        fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..64)) {
             let _ = KeyTags::new(&bytes).count();
             let _ = routing_hash(DatabaseId(1), &bytes);
         }
     }
 
     #[test]
-    fn instants_before_1970_lie_in_negative_days() {
+    fn timestamps_before_1970_have_negative_days() {
         assert_eq!(Timestamp(-1).day(), -1);
         assert_eq!(Timestamp(0).day(), 0);
         assert_eq!(Timestamp(i64::MIN).day(), -106_752);
     }
 
     #[test]
-    fn an_instant_reads_as_a_date_with_as_much_of_a_fraction_as_it_has() {
-        for (instant, text) in [
+    fn rfc3339_uses_only_the_needed_fractional_digits() {
+        for (nanos, text) in [
             (1_700_000_000_000_000_000, "2023-11-14T22:13:20Z"),
             (1_700_000_000_500_000_000, "2023-11-14T22:13:20.500Z"),
             (1_700_000_000_000_000_007, "2023-11-14T22:13:20.000000007Z"),
             (-1, "1969-12-31T23:59:59.999999999Z"),
             (i64::MIN, "1677-09-21T00:12:43.145224192Z"),
         ] {
-            assert_eq!(Timestamp(instant).to_rfc3339(), text);
+            assert_eq!(Timestamp(nanos).to_rfc3339(), text);
         }
     }
 }

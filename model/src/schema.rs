@@ -1,7 +1,9 @@
-//! What columns a table has, and what happens when two schemas meet: the first kind and type of a name win for ever.
+//! Table schemas and conflict resolution. The first write of a column name permanently fixes its
+//! kind and type.
 //!
-//! Tables and columns have ids that are never reused; a record in the log names them by id, so renaming or dropping
-//! one can never give old bytes a new meaning. Who agrees on a schema is not decided here (`cluster::metadata`).
+//! Table and column ids are never reused, and log records refer to them by id, so a rename or drop
+//! cannot change the meaning of existing data. Schema changes are committed by the metadata group
+//! (`cluster::metadata`).
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -11,24 +13,25 @@ use thiserror::Error;
 
 use crate::ids::{ColumnId, DatabaseId, TableId};
 
-/// The tag by which points are routed to shards where a database does not name another.
+/// The routing tag of a database that does not specify one.
 pub const DEFAULT_ROUTING_TAG: &str = "device_id";
-/// The database of requests that name none.
+/// The database used by requests that do not specify one.
 pub const DEFAULT_DATABASE: &str = "default";
-/// Names of databases that SQL keeps for itself.
-const RESERVED: [&str; 2] = ["system", "information_schema"];
-/// Columns that a table may have; limit `max_columns_per_table`, fixed.
+/// Database names reserved by SQL.
+const RESERVED_DATABASE_NAMES: [&str; 2] = ["system", "information_schema"];
+/// Maximum number of columns per table (the fixed limit `max_columns_per_table`).
 pub const MAX_COLUMNS_PER_TABLE: usize = 1_000;
-/// Tables that a database may have; limit `max_tables_per_database`, fixed.
+/// Maximum number of tables per database (the fixed limit `max_tables_per_database`).
 pub const MAX_TABLES_PER_DATABASE: usize = 10_000;
-/// Databases that there may be; limit `max_databases`, fixed.
+/// Maximum number of databases (the fixed limit `max_databases`).
 pub const MAX_DATABASES: usize = 10_000;
-/// Bytes that the tables and columns of all databases may take, about; limit `max_schema_bytes`, fixed. Nodes send each other all of them
-/// at once, in 256 MiB at most, and a name of quotes takes twice its length there.
+/// Maximum approximate size of all table and column definitions (the fixed limit
+/// `max_schema_bytes`). Nodes exchange the entire catalog in one message of at most 256 MiB, in
+/// which escaping doubles the length of a name made of quotes.
 pub const MAX_SCHEMA_BYTES: usize = 96 << 20;
-/// Bytes of a database's, table's or column's name.
+/// Maximum length in bytes of a database, table or column name.
 pub const MAX_NAME_BYTES: usize = 255;
-/// Name of the column that every table has and that no tag or field may take.
+/// Name of the timestamp column. Every table has it, and no tag or field may use the name.
 pub const TIME_COLUMN: &str = "time";
 
 /// The type of a field.
@@ -44,12 +47,12 @@ pub enum ColumnType {
     U64 = 3,
     /// Boolean.
     Bool = 4,
-    /// UTF-8 text.
+    /// UTF-8 string.
     Str = 5,
 }
 
 impl ColumnType {
-    /// The word that error messages and `system.columns` use, InfluxDB's.
+    /// Returns InfluxDB's name for the type, as used in error messages and `system.columns`.
     pub fn name(self) -> &'static str {
         match self {
             ColumnType::F64 => "float",
@@ -60,9 +63,9 @@ impl ColumnType {
         }
     }
 
-    /// The type with this number in an encoding.
-    pub fn from_u8(number: u8) -> Option<ColumnType> {
-        Some(match number {
+    /// Returns the type for its encoded discriminant, or `None` if it is unknown.
+    pub fn from_u8(discriminant: u8) -> Option<ColumnType> {
+        Some(match discriminant {
             1 => ColumnType::F64,
             2 => ColumnType::I64,
             3 => ColumnType::U64,
@@ -73,14 +76,15 @@ impl ColumnType {
     }
 }
 
-/// What a column is.
+/// The kind of a column: tag or field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ColumnKind {
-    /// A label that names the series; its place in a [`SeriesKey`](crate::SeriesKey). The routing tag has position 0,
-    /// the others 1, 2, … in the order in which the table got them.
+    /// A label that identifies the series. The routing tag has position 0 in the
+    /// [`SeriesKey`](crate::SeriesKey); other tags are numbered from 1 in the order in which they
+    /// were added.
     Tag {
-        /// The place in the key.
+        /// Position in the series key.
         position: u16,
     },
     /// A measured value.
@@ -88,7 +92,7 @@ pub enum ColumnKind {
 }
 
 impl ColumnKind {
-    /// The word for it in messages: `tag` or the field's type.
+    /// Returns the name used in messages: `tag`, or the field's type name.
     pub fn name(self) -> &'static str {
         match self {
             ColumnKind::Tag { .. } => "tag",
@@ -96,11 +100,12 @@ impl ColumnKind {
         }
     }
 
-    /// Whether a column that is `asked` for is like it: a field of this type, or a tag with `None`.
-    pub fn is(self, asked: Option<ColumnType>) -> bool {
+    /// Returns whether this kind matches `requested`: a field of that type, or a tag if it is
+    /// `None`.
+    pub fn matches(self, requested: Option<ColumnType>) -> bool {
         match self {
-            ColumnKind::Tag { .. } => asked.is_none(),
-            ColumnKind::Field(kind) => asked == Some(kind),
+            ColumnKind::Tag { .. } => requested.is_none(),
+            ColumnKind::Field(kind) => requested == Some(kind),
         }
     }
 }
@@ -108,89 +113,89 @@ impl ColumnKind {
 /// One tag or field column.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Column {
-    /// Its number, never reused in its table.
+    /// Column id, never reused within the table.
     pub id: ColumnId,
-    /// Its name as written, case kept.
+    /// Column name, with case preserved.
     pub name: Arc<str>,
     /// Tag or field.
     pub kind: ColumnKind,
 }
 
-/// A column that a table is asked to have: what a writer knows before the table has agreed.
+/// A request to add a column, before the schema change is committed and an id is assigned.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct NewColumn {
-    /// Its name.
+    /// Column name.
     pub name: Arc<str>,
-    /// `None` asks for a tag, otherwise for a field of this type.
+    /// The field's type, or `None` for a tag.
     pub field: Option<ColumnType>,
 }
 
-/// Why a table cannot have a column.
+/// The reason a schema change was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Error, Serialize, Deserialize)]
 pub enum SchemaError {
-    /// The name is taken by another kind or type.
-    #[error("column '{column}' of table '{table}' is type {existing}, not {asked}")]
+    /// A column with this name already exists with a different kind or type.
+    #[error("column '{column}' of table '{table}' is type {existing}, not {requested}")]
     Conflict {
-        /// The table.
+        /// Table name.
         table: Arc<str>,
-        /// The column.
+        /// Column name.
         column: Arc<str>,
-        /// What it is: `tag` or a type's name.
+        /// The existing kind: `tag` or a type name.
         existing: String,
-        /// What it was asked to be.
-        asked: String,
+        /// The requested kind.
+        requested: String,
     },
-    /// The table has as many columns as it may.
+    /// The table has reached its column limit.
     #[error("table '{table}' would have more than {limit} columns (limit max_columns_per_table, fixed)")]
     TooManyColumns {
-        /// The table.
+        /// Table name.
         table: Arc<str>,
         /// The limit.
         limit: usize,
     },
-    /// The database has as many tables as it may.
+    /// The database has reached its table limit.
     #[error("database '{database}' would have more than {limit} tables (limit max_tables_per_database, fixed)")]
     TooManyTables {
-        /// The database.
+        /// Database name.
         database: Arc<str>,
         /// The limit.
         limit: usize,
     },
-    /// There are as many databases as there may be.
+    /// The database limit has been reached.
     #[error("there would be more than {limit} databases (limit max_databases, fixed)")]
     TooManyDatabases {
         /// The limit.
         limit: usize,
     },
-    /// All tables and columns together take as much as they may.
+    /// The total size of all table and column definitions has reached its limit.
     #[error("the tables and columns of all databases would take more than {limit} bytes (limit max_schema_bytes, fixed)")]
-    TooManyNames {
+    SchemaTooLarge {
         /// The limit.
         limit: usize,
     },
-    /// A name that may not be used.
-    #[error("{what} name '{name}' {why}")]
-    BadName {
+    /// The name is invalid.
+    #[error("{object_kind} name '{name}' {reason}")]
+    InvalidName {
         /// `database`, `table` or `column`.
-        what: String,
-        /// The name, cut to 64 bytes.
+        object_kind: String,
+        /// The name, truncated to 64 bytes.
         name: String,
-        /// What is wrong with it, and the limit's setting where it is a limit.
-        why: String,
+        /// The rule that the name violates, including the name of the limit if there is one.
+        reason: String,
     },
 }
 
-/// The columns of one table, in the order in which it got them.
+/// The schema of one table: its columns in the order in which they were added.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "TableParts", into = "TableParts")]
+#[serde(from = "SerializedTableSchema", into = "SerializedTableSchema")]
 pub struct TableSchema {
-    /// Its number.
+    /// Table id.
     pub id: TableId,
-    /// The database it is in.
+    /// Id of the database that contains the table.
     pub database: DatabaseId,
-    /// Its name, line protocol's first word.
+    /// Table name (the measurement in line protocol).
     pub name: Arc<str>,
-    /// Grows by one with each change.
+    /// Incremented on every change.
     pub version: u32,
     columns: Vec<Column>,
     by_name: HashMap<Arc<str>, usize>,
@@ -199,7 +204,7 @@ pub struct TableSchema {
 }
 
 #[derive(Clone, Serialize, Deserialize)]
-struct TableParts {
+struct SerializedTableSchema {
     id: TableId,
     database: DatabaseId,
     name: Arc<str>,
@@ -209,8 +214,8 @@ struct TableParts {
     next_tag: u16,
 }
 
-impl From<TableParts> for TableSchema {
-    fn from(p: TableParts) -> TableSchema {
+impl From<SerializedTableSchema> for TableSchema {
+    fn from(p: SerializedTableSchema) -> TableSchema {
         let by_name = p.columns.iter().enumerate().map(|(i, c)| (c.name.clone(), i)).collect();
         TableSchema {
             id: p.id,
@@ -225,9 +230,9 @@ impl From<TableParts> for TableSchema {
     }
 }
 
-impl From<TableSchema> for TableParts {
-    fn from(t: TableSchema) -> TableParts {
-        TableParts {
+impl From<TableSchema> for SerializedTableSchema {
+    fn from(t: TableSchema) -> SerializedTableSchema {
+        SerializedTableSchema {
             id: t.id,
             database: t.database,
             name: t.name,
@@ -240,27 +245,27 @@ impl From<TableSchema> for TableParts {
 }
 
 impl TableSchema {
-    /// A table without columns (but for `time`, which every table has and no schema lists).
+    /// Creates a table with no columns. The `time` column is implicit and never listed.
     pub fn new(id: TableId, database: DatabaseId, name: Arc<str>) -> TableSchema {
         TableSchema { id, database, name, version: 1, columns: Vec::new(), by_name: HashMap::new(), next_column: 1, next_tag: 1 }
     }
 
-    /// All columns, oldest first.
+    /// Returns all columns, oldest first.
     pub fn columns(&self) -> &[Column] {
         &self.columns
     }
 
-    /// The column of this name.
+    /// Returns the column with the given name.
     pub fn column(&self, name: &str) -> Option<&Column> {
         self.by_name.get(name).map(|&i| &self.columns[i])
     }
 
-    /// The column with this id.
+    /// Returns the column with the given id.
     pub fn column_by_id(&self, id: ColumnId) -> Option<&Column> {
         self.columns.iter().find(|c| c.id == id)
     }
 
-    /// Tag columns by position in the series key: the order that rows of a file are sorted in.
+    /// Returns the tag columns by position in the series key, which is the sort order of files.
     pub fn tags(&self) -> Vec<&Column> {
         let mut tags: Vec<&Column> = self.columns.iter().filter(|c| matches!(c.kind, ColumnKind::Tag { .. })).collect();
         tags.sort_by_key(|c| match c.kind {
@@ -270,26 +275,33 @@ impl TableSchema {
         tags
     }
 
-    /// Field columns, oldest first.
+    /// Returns the field columns, oldest first.
     pub fn fields(&self) -> impl Iterator<Item = &Column> {
         self.columns.iter().filter(|c| matches!(c.kind, ColumnKind::Field(_)))
     }
 
-    /// The table with all its tags and only some of its fields, for rows that have no others.
+    /// Returns a copy of the schema with all tags but only the fields selected by `keep`, for rows
+    /// that have no other fields.
     pub fn with_fields(&self, keep: impl Fn(ColumnId) -> bool) -> TableSchema {
-        let mut parts = TableParts::from(self.clone());
+        let mut parts = SerializedTableSchema::from(self.clone());
         parts.columns.retain(|column| matches!(column.kind, ColumnKind::Tag { .. }) || keep(column.id));
         parts.into()
     }
 
-    /// Adds a column, or finds that it is there; `true` if it was added. The first kind and type win.
+    /// Adds a column. Returns `true` if it was added and `false` if it already exists with the same
+    /// kind and type.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the column exists with a different kind or type, if the name is invalid, or if the
+    /// table already has `limit` columns.
     pub fn add(&mut self, new: &NewColumn, routing_tag: &str, limit: usize) -> Result<bool, SchemaError> {
         if let Some(existing) = self.column(&new.name) {
-            return if existing.kind.is(new.field) { Ok(false) } else { Err(self.conflict(existing, new.field)) };
+            return if existing.kind.matches(new.field) { Ok(false) } else { Err(self.conflict(existing, new.field)) };
         }
-        check_name("column", &new.name)?;
+        validate_name("column", &new.name)?;
         if &*new.name == TIME_COLUMN {
-            return Err(bad_name("column", &new.name, "is every table's time and cannot be a tag or field".to_owned()));
+            return Err(invalid_name("column", &new.name, "is reserved for the timestamp and cannot be a tag or field".to_owned()));
         }
         if self.columns.len() >= limit || self.next_column == u16::MAX {
             return Err(SchemaError::TooManyColumns { table: self.name.clone(), limit });
@@ -299,9 +311,9 @@ impl TableSchema {
             None => {
                 let position = self.next_tag;
                 self.next_tag += 1;
-                (self.take_id(), ColumnKind::Tag { position })
+                (self.allocate_id(), ColumnKind::Tag { position })
             }
-            Some(field) => (self.take_id(), ColumnKind::Field(field)),
+            Some(field) => (self.allocate_id(), ColumnKind::Field(field)),
         };
         self.by_name.insert(new.name.clone(), self.columns.len());
         self.columns.push(Column { id, name: new.name.clone(), kind });
@@ -309,36 +321,41 @@ impl TableSchema {
         Ok(true)
     }
 
-    /// Takes care that no column gets a number that one may have which is not known here any more, of at most `limit` columns. Places in
-    /// the series key have no gaps: a tag that nobody knows any more leaves its place to the next one, which mostly is the same, sent
-    /// again. Behind a gap the next one would put rows with the lost tag out of order.
-    pub fn skip_numbers(&mut self, limit: usize) {
-        let unknown = limit.saturating_sub(self.columns.len()) as u16;
-        self.next_column = self.next_column.saturating_add(unknown);
-        // Rows that were written with such columns are no newer than the table.
-        self.version += u32::from(unknown);
+    /// Skips the column ids that may have been assigned to columns lost from this schema, assuming
+    /// at most `limit` columns in total.
+    ///
+    /// Tag positions are not skipped. The position of a lost tag goes to the next new tag, which is
+    /// usually the same tag sent again. A tag placed after a gap would make rows that have the lost
+    /// tag appear out of order.
+    pub fn skip_lost_column_ids(&mut self, limit: usize) {
+        let max_lost = limit.saturating_sub(self.columns.len()) as u16;
+        self.next_column = self.next_column.saturating_add(max_lost);
+        // Ensure that rows written with the lost columns do not have a newer schema version than
+        // the table.
+        self.version += u32::from(max_lost);
     }
 
-    /// The error for a column that is asked to be something else than it is.
-    pub fn conflict(&self, existing: &Column, asked: Option<ColumnType>) -> SchemaError {
+    /// Returns the error for requesting an existing column with a different kind or type.
+    pub fn conflict(&self, existing: &Column, requested: Option<ColumnType>) -> SchemaError {
         SchemaError::Conflict {
             table: self.name.clone(),
             column: existing.name.clone(),
             existing: existing.kind.name().to_owned(),
-            asked: asked.map_or("tag", ColumnType::name).to_owned(),
+            requested: requested.map_or("tag", ColumnType::name).to_owned(),
         }
     }
 
-    fn take_id(&mut self) -> ColumnId {
+    fn allocate_id(&mut self) -> ColumnId {
         let id = ColumnId(self.next_column);
         self.next_column += 1;
         id
     }
 }
 
-/// Refuses names that no table, column or database may have: empty, too long, with control characters.
-pub fn check_name(what: &str, name: &str) -> Result<(), SchemaError> {
-    let why = if name.is_empty() {
+/// Validates a database, table or column name. Rejects names that are empty, too long or contain
+/// control characters.
+pub fn validate_name(object_kind: &str, name: &str) -> Result<(), SchemaError> {
+    let reason = if name.is_empty() {
         "is empty".to_owned()
     } else if name.len() > MAX_NAME_BYTES {
         format!("is longer than {MAX_NAME_BYTES} bytes (limit max_name_bytes, fixed)")
@@ -347,20 +364,21 @@ pub fn check_name(what: &str, name: &str) -> Result<(), SchemaError> {
     } else {
         return Ok(());
     };
-    Err(bad_name(what, name, why))
+    Err(invalid_name(object_kind, name, reason))
 }
 
-/// Refuses names that no database may have: those too by which SQL means something else, however they are written.
-pub fn check_database_name(name: &str) -> Result<(), SchemaError> {
-    check_name("database", name)?;
-    match RESERVED.iter().any(|reserved| name.eq_ignore_ascii_case(reserved)) {
-        true => Err(bad_name("database", name, "is reserved".to_owned())),
+/// Validates a database name. In addition to [`validate_name`], rejects the names reserved by SQL,
+/// case-insensitively.
+pub fn validate_database_name(name: &str) -> Result<(), SchemaError> {
+    validate_name("database", name)?;
+    match RESERVED_DATABASE_NAMES.iter().any(|reserved| name.eq_ignore_ascii_case(reserved)) {
+        true => Err(invalid_name("database", name, "is reserved".to_owned())),
         false => Ok(()),
     }
 }
 
-fn bad_name(what: &str, name: &str, why: String) -> SchemaError {
-    SchemaError::BadName { what: what.to_owned(), name: name[..name.floor_char_boundary(64)].to_owned(), why }
+fn invalid_name(object_kind: &str, name: &str, reason: String) -> SchemaError {
+    SchemaError::InvalidName { object_kind: object_kind.to_owned(), name: name[..name.floor_char_boundary(64)].to_owned(), reason }
 }
 
 #[cfg(test)]
@@ -390,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn routing_tag_has_position_0_even_when_it_comes_late() {
+    fn routing_tag_has_position_0_even_if_added_late() {
         let mut t = table();
         for new in [tag("region"), field("v", ColumnType::F64), tag("device_id"), tag("model")] {
             t.add(&new, "device_id", 10).unwrap();
@@ -401,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn names_and_limits_are_refused_by_name() {
+    fn invalid_names_and_exceeded_limits_are_rejected() {
         let mut t = table();
         t.add(&tag("a"), "device_id", 1).unwrap();
         assert!(t.add(&tag("b"), "device_id", 1).unwrap_err().to_string().contains("max_columns_per_table"));
@@ -411,16 +429,17 @@ mod tests {
     }
 
     #[test]
-    fn a_schema_survives_its_text_form() {
+    fn schema_round_trips_through_its_serialized_form() {
         let mut t = table();
         t.add(&tag("device_id"), "device_id", 10).unwrap();
         t.add(&field("v", ColumnType::Str), "device_id", 10).unwrap();
-        let text = serde_json_like(&t);
-        assert_eq!(text, t);
+        let restored = serde_round_trip(&t);
+        assert_eq!(restored, t);
     }
 
-    // serde_json is not a dependency of this crate: the two conversions that serde runs are called by hand.
-    fn serde_json_like(t: &TableSchema) -> TableSchema {
-        TableSchema::from(TableParts::from(t.clone()))
+    // This crate does not depend on serde_json, so call the two conversions that serde uses
+    // directly.
+    fn serde_round_trip(t: &TableSchema) -> TableSchema {
+        TableSchema::from(SerializedTableSchema::from(t.clone()))
     }
 }

@@ -1,11 +1,13 @@
-//! Asks for memory before it is needed.
+//! Software prefetch.
 //!
-//! A comparison waits for its bytes before it knows how to go on. Reads that nothing depends on are all under way at once: so many keys
-//! that are in no near cache cost little more than one, if they are touched first.
+//! A key comparison stalls on each cache miss, because its control flow depends on the loaded
+//! bytes. Independent loads overlap, so loading many uncached keys up front costs little more than
+//! a single miss.
 
-/// Reads the first, the middle and the last byte of each, which is every cache line of up to 128 bytes. It changes nothing but speed.
+/// Reads the first, middle and last byte of each slice, which covers every cache line of a slice of
+/// up to 128 bytes. Affects only performance.
 #[inline]
-pub fn touch<'a>(all: impl Iterator<Item = &'a [u8]>) {
-    let some = all.filter(|bytes| !bytes.is_empty()).map(|bytes| bytes[0] ^ bytes[bytes.len() / 2] ^ bytes[bytes.len() - 1]);
-    std::hint::black_box(some.fold(0, u8::wrapping_add));
+pub fn prefetch<'a>(slices: impl Iterator<Item = &'a [u8]>) {
+    let samples = slices.filter(|bytes| !bytes.is_empty()).map(|bytes| bytes[0] ^ bytes[bytes.len() / 2] ^ bytes[bytes.len() - 1]);
+    std::hint::black_box(samples.fold(0, u8::wrapping_add));
 }

@@ -1,4 +1,4 @@
-//! Replays what fuzzing has kept (`fuzz/corpus`): no input that once taught something is forgotten.
+//! Replays the fuzz corpus (`fuzz/corpus`) as regression tests.
 
 use std::path::Path;
 
@@ -6,18 +6,18 @@ use std::path::Path;
 mod batch_decode;
 
 fn replay(target: &str, check: fn(&[u8])) {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus").join(target);
-    let mut files: Vec<_> = folder.read_dir().expect("the corpus is there").map(|f| f.expect("a file").path()).collect();
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus").join(target);
+    let mut files: Vec<_> = dir.read_dir().expect("the corpus directory exists").map(|f| f.expect("read directory entry").path()).collect();
     files.sort();
-    assert!(!files.is_empty(), "{} holds inputs", folder.display());
+    assert!(!files.is_empty(), "{} is empty", dir.display());
     for file in files {
-        // The test's output names the input that fails.
+        // Print the path so that the test output identifies a failing input.
         println!("{}", file.display());
-        check(&std::fs::read(&file).expect("an input can be read"));
+        check(&std::fs::read(&file).expect("read corpus file"));
     }
 }
 
 #[test]
-fn kept_inputs_of_batch_decode_hold() {
+fn batch_decode_corpus_passes() {
     replay("batch_decode", batch_decode::check);
 }

@@ -1,4 +1,4 @@
-//! Rows on their way to the one who asked.
+//! The stream of result batches that a query returns to its client.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -11,113 +11,120 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
 use crate::Result;
-use crate::engine::Abandon;
+use crate::engine::AbandonOnDrop;
 use crate::error::Error;
-use crate::scope::{Lag, Scope};
-use crate::stop::Stop;
+use crate::scope::{Lag, QueryContext};
+use crate::stop::QueryCancellation;
 
-/// Batches that wait for a slow reader.
-pub(crate) const WAITING_BATCHES: usize = 4;
+/// Number of batches buffered for a slow client.
+pub(crate) const RESULT_CHANNEL_CAPACITY: usize = 4;
 
-/// How long an ended query may take to say so; then its answer says it in its place.
-const LAST_WORDS: Duration = Duration::from_millis(500);
+/// Time that a killed or timed-out query has to report its own error before the result stream
+/// reports it instead.
+const CANCELLATION_GRACE_PERIOD: Duration = Duration::from_millis(500);
 
-/// What the running query sends. Without `End` the answer is not whole, whatever the reason.
-pub(crate) enum Part {
+/// A message from the executing query to its [`ResultStream`]. The result is incomplete unless
+/// `End` arrives.
+pub(crate) enum ResultMessage {
     Rows(RecordBatch),
     End,
     Failed(Error),
 }
 
-/// A task that ends when its owner does not want it any more.
-pub(crate) struct Task<T>(pub JoinHandle<T>);
+/// A task handle that aborts the task when dropped.
+pub(crate) struct AbortOnDrop<T>(pub JoinHandle<T>);
 
-impl<T> Drop for Task<T> {
+impl<T> Drop for AbortOnDrop<T> {
     fn drop(&mut self) {
         self.0.abort();
     }
 }
 
-/// The answer of one query. Dropping it stops the query.
-pub struct Answer {
+/// The result of one query, as a stream of batches. Dropping it cancels the query.
+pub struct ResultStream {
     pub(crate) id: u64,
     pub(crate) schema: SchemaRef,
-    /// Whether it is whole already, and a few rows.
-    pub(crate) is_little: bool,
-    pub(crate) parts: mpsc::Receiver<Part>,
-    pub(crate) scope: Arc<Scope>,
+    /// Whether the result is already complete and has only a few rows.
+    pub(crate) is_small: bool,
+    pub(crate) receiver: mpsc::Receiver<ResultMessage>,
+    pub(crate) query_ctx: Arc<QueryContext>,
     pub(crate) killed: watch::Receiver<bool>,
     pub(crate) started: Instant,
-    pub(crate) over: bool,
-    pub(crate) _abandoned: Abandon,
-    /// Nothing where the answer is there already.
-    pub(crate) _driver: Option<Task<()>>,
+    pub(crate) finished: bool,
+    pub(crate) _abandon_guard: AbandonOnDrop,
+    /// The task that drives the query; `None` if the result is already complete.
+    pub(crate) _driver: Option<AbortOnDrop<()>>,
 }
 
-/// Figures of a query: final once its rows have ended.
+/// Statistics of a query. They are final once the result stream has ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Summary {
-    /// Rows answered.
+pub struct QuerySummary {
+    /// Number of rows returned.
     pub rows: u64,
-    /// Rows read from shards.
+    /// Number of rows read from shards.
     pub rows_scanned: u64,
-    /// Shards read.
+    /// Number of shards read.
     pub shards: u64,
-    /// Shards left out, as the query allowed.
-    pub missing: Vec<ShardId>,
-    /// How old the oldest thing is that was read, where `consistency=stale` was asked for.
+    /// Shards that were skipped under `partial=allow`.
+    pub missing_shards: Vec<ShardId>,
+    /// Staleness of the oldest data read. Only set with `consistency=stale`.
     pub lag: Option<Lag>,
-    /// Since it was admitted.
+    /// Time since the query was admitted.
     pub elapsed: Duration,
 }
 
-impl Answer {
-    /// The query's number, as in `system.queries`.
+impl ResultStream {
+    /// Returns the query id, as listed in `system.queries`.
     pub fn id(&self) -> u64 {
         self.id
     }
 
-    pub(crate) fn scope(&self) -> &Arc<Scope> {
-        &self.scope
+    pub(crate) fn query_ctx(&self) -> &Arc<QueryContext> {
+        &self.query_ctx
     }
 
-    /// The columns.
+    /// Returns the schema of the result.
     pub fn schema(&self) -> &SchemaRef {
         &self.schema
     }
 
-    /// The next rows; `None` once the answer is whole. After an error there is nothing more.
+    /// Returns the next batch, or `None` once the result is complete. The stream ends after an
+    /// error.
     pub async fn next(&mut self) -> Option<Result<RecordBatch>> {
-        if self.over {
+        if self.finished {
             return None;
         }
-        let part = tokio::select! {
+        let message = tokio::select! {
             biased;
-            part = self.parts.recv() => part,
-            e = overdue(&self.scope.stop, &mut self.killed) => Some(Part::Failed(e)),
+            message = self.receiver.recv() => message,
+            e = wait_for_cancellation(&self.query_ctx.cancellation, &mut self.killed) => Some(ResultMessage::Failed(e)),
         };
-        match part {
-            Some(Part::Rows(batch)) => return Some(Ok(batch)),
-            Some(Part::End) => {
-                self.over = true;
+        match message {
+            Some(ResultMessage::Rows(batch)) => return Some(Ok(batch)),
+            Some(ResultMessage::End) => {
+                self.finished = true;
                 return None;
             }
-            Some(Part::Failed(e)) => {
-                self.over = true;
+            Some(ResultMessage::Failed(e)) => {
+                self.finished = true;
                 return Some(Err(e));
             }
             None => {}
         }
-        self.over = true;
-        let stop = &self.scope.stop;
+        self.finished = true;
+        let cancellation = &self.query_ctx.cancellation;
         Some(Err(match *self.killed.borrow() {
-            true => stop.killed(),
-            false if stop.left().is_zero() => stop.overdue(),
-            false => Error::Engine { message: "the query ended without finishing its answer".to_owned() },
+            true => cancellation.killed_error(),
+            false if cancellation.time_remaining().is_zero() => cancellation.deadline_error(),
+            false => Error::Internal { message: "the query ended before its result was complete".to_owned() },
         }))
     }
 
-    /// All rows.
+    /// Collects all remaining batches.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error that ended the query.
     pub async fn collect(mut self) -> Result<Vec<RecordBatch>> {
         let mut batches = Vec::new();
         while let Some(batch) = self.next().await {
@@ -126,31 +133,32 @@ impl Answer {
         Ok(batches)
     }
 
-    /// Figures so far.
-    pub fn summary(&self) -> Summary {
-        let figures = &self.scope.figures;
-        Summary {
-            rows: figures.rows_answered.load(Ordering::Relaxed),
-            rows_scanned: figures.rows_scanned.load(Ordering::Relaxed),
-            shards: figures.shards.load(Ordering::Relaxed),
-            missing: self.scope.missing(),
-            lag: self.scope.lag(),
+    /// Returns the statistics collected so far.
+    pub fn summary(&self) -> QuerySummary {
+        let stats = &self.query_ctx.stats;
+        QuerySummary {
+            rows: stats.rows_returned.load(Ordering::Relaxed),
+            rows_scanned: stats.rows_scanned.load(Ordering::Relaxed),
+            shards: stats.shards.load(Ordering::Relaxed),
+            missing_shards: self.query_ctx.missing_shards(),
+            lag: self.query_ctx.lag(),
             elapsed: self.started.elapsed(),
         }
     }
 }
 
-/// Returns when the query should have ended by itself and has not.
-pub(crate) async fn overdue(stop: &Stop, killed: &mut watch::Receiver<bool>) -> Error {
+/// Resolves [`CANCELLATION_GRACE_PERIOD`] after the query was killed or passed its deadline, with
+/// the corresponding error.
+pub(crate) async fn wait_for_cancellation(cancellation: &QueryCancellation, killed: &mut watch::Receiver<bool>) -> Error {
     let was_killed = async {
         if killed.wait_for(|killed| *killed).await.is_err() {
             std::future::pending::<()>().await;
         }
     };
     let e = tokio::select! {
-        () = was_killed => stop.killed(),
-        () = tokio::time::sleep_until(stop.deadline().into()) => stop.overdue(),
+        () = was_killed => cancellation.killed_error(),
+        () = tokio::time::sleep_until(cancellation.deadline().into()) => cancellation.deadline_error(),
     };
-    tokio::time::sleep(LAST_WORDS).await;
+    tokio::time::sleep(CANCELLATION_GRACE_PERIOD).await;
     e
 }

@@ -1,5 +1,7 @@
-//! Databases and tables as SQL sees them: a database is a schema of the one catalog, `system` and `information_schema`
-//! are schemas beside them, reachable from every database. Names keep their case.
+//! DataFusion catalog providers.
+//!
+//! There is one catalog, and each database is a schema in it. The `system` and `information_schema`
+//! schemas are reachable from every database. Names are case-sensitive.
 
 use std::sync::Arc;
 
@@ -12,23 +14,25 @@ use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan};
 use model::schema::DEFAULT_DATABASE;
 use model::{Catalog, DatabaseSchema};
 
-use crate::engine::Inner;
-use crate::scope::Scope;
+use crate::engine::EngineState;
+use crate::scope::QueryContext;
 use crate::system_tables;
-use crate::table::{Table, Which};
+use crate::table::{ScanKind, ShardedTable};
 
-/// The one catalog's name.
+/// Name of the only catalog.
 pub(crate) const CATALOG: &str = "alluvium";
-/// The schema of system tables.
+/// Name of the schema that contains the system tables.
 pub(crate) const SYSTEM: &str = "system";
 
-/// Whether questions may name this database. The default one is there for whoever asks, though a new node has none yet.
+/// Returns whether queries may name `database`. The default database is always readable, even on a
+/// new node that has not created it yet.
 pub(crate) fn is_readable(catalog: &Catalog, database: &str) -> bool {
     catalog.database(database).is_some() || [DEFAULT_DATABASE, SYSTEM, INFORMATION_SCHEMA].contains(&database)
 }
 
-/// Whether a statement may be answered from the catalog itself. No shard is read then that would say that the catalog is old.
-pub(crate) fn is_asked_about(tokens: &[TokenWithSpan], database: &str) -> bool {
+/// Returns whether a statement may be served from the catalog alone. Such a statement reads no
+/// shard, so no scan would detect a stale catalog.
+pub(crate) fn is_catalog_query(tokens: &[TokenWithSpan], database: &str) -> bool {
     let words = || {
         tokens.iter().filter_map(|token| match &token.token {
             Token::Word(word) => Some(word.value.as_str()),
@@ -36,25 +40,25 @@ pub(crate) fn is_asked_about(tokens: &[TokenWithSpan], database: &str) -> bool {
         })
     };
     let describes = words().next().is_some_and(|first| ["SHOW", "DESCRIBE", "DESC"].iter().any(|verb| first.eq_ignore_ascii_case(verb)));
-    let is_listed = |(before, word): (&str, &str)| {
-        word == INFORMATION_SCHEMA || ((before == SYSTEM || database == SYSTEM) && system_tables::OF_THE_CATALOG.contains(&word))
+    let is_catalog_table = |(previous, word): (&str, &str)| {
+        word == INFORMATION_SCHEMA || ((previous == SYSTEM || database == SYSTEM) && system_tables::CATALOG_TABLES.contains(&word))
     };
-    describes || database == INFORMATION_SCHEMA || words().zip(words().skip(1)).any(is_listed)
+    describes || database == INFORMATION_SCHEMA || words().zip(words().skip(1)).any(is_catalog_table)
 }
 
-/// All catalogs: one.
-pub(crate) struct Catalogs {
-    pub scope: Arc<Scope>,
-    pub engine: Arc<Inner>,
+/// The catalog list, which contains a single catalog.
+pub(crate) struct CatalogList {
+    pub query_ctx: Arc<QueryContext>,
+    pub engine: Arc<EngineState>,
 }
 
-impl std::fmt::Debug for Catalogs {
+impl std::fmt::Debug for CatalogList {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.scope.fmt(f)
+        self.query_ctx.fmt(f)
     }
 }
 
-impl CatalogProviderList for Catalogs {
+impl CatalogProviderList for CatalogList {
     fn register_catalog(&self, _name: String, _catalog: Arc<dyn CatalogProvider>) -> Option<Arc<dyn CatalogProvider>> {
         None
     }
@@ -64,49 +68,50 @@ impl CatalogProviderList for Catalogs {
     }
 
     fn catalog(&self, name: &str) -> Option<Arc<dyn CatalogProvider>> {
-        (name == CATALOG)
-            .then(|| Arc::new(Databases { scope: self.scope.clone(), engine: self.engine.clone() }) as Arc<dyn CatalogProvider>)
+        (name == CATALOG).then(|| {
+            Arc::new(DatabaseCatalog { query_ctx: self.query_ctx.clone(), engine: self.engine.clone() }) as Arc<dyn CatalogProvider>
+        })
     }
 }
 
-struct Databases {
-    scope: Arc<Scope>,
-    engine: Arc<Inner>,
+struct DatabaseCatalog {
+    query_ctx: Arc<QueryContext>,
+    engine: Arc<EngineState>,
 }
 
-impl std::fmt::Debug for Databases {
+impl std::fmt::Debug for DatabaseCatalog {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.scope.fmt(f)
+        self.query_ctx.fmt(f)
     }
 }
 
-impl CatalogProvider for Databases {
+impl CatalogProvider for DatabaseCatalog {
     fn schema_names(&self) -> Vec<String> {
-        self.scope.catalog.databases.keys().map(|n| n.to_string()).chain([SYSTEM.to_owned()]).collect()
+        self.query_ctx.catalog.databases.keys().map(|n| n.to_string()).chain([SYSTEM.to_owned()]).collect()
     }
 
     fn schema(&self, name: &str) -> Option<Arc<dyn SchemaProvider>> {
         if name == SYSTEM {
-            return Some(Arc::new(System { scope: self.scope.clone(), engine: self.engine.clone() }));
+            return Some(Arc::new(SystemSchemaProvider { query_ctx: self.query_ctx.clone(), engine: self.engine.clone() }));
         }
-        let database = self.scope.catalog.database(name)?.clone();
-        Some(Arc::new(Tables(database)))
+        let database = self.query_ctx.catalog.database(name)?.clone();
+        Some(Arc::new(DatabaseSchemaProvider(database)))
     }
 }
 
-/// The tables of one database.
+/// Schema provider for the tables of one database.
 #[derive(Debug)]
-struct Tables(Arc<DatabaseSchema>);
+struct DatabaseSchemaProvider(Arc<DatabaseSchema>);
 
 #[async_trait]
-impl SchemaProvider for Tables {
+impl SchemaProvider for DatabaseSchemaProvider {
     fn table_names(&self) -> Vec<String> {
         self.0.tables.keys().map(|n| n.to_string()).collect()
     }
 
     async fn table(&self, name: &str) -> Result<Option<Arc<dyn TableProvider>>> {
         let table = self.0.tables.get(name).cloned();
-        Ok(table.map(|t| Arc::new(Table::new(self.0.clone(), t, Which::Every)) as Arc<dyn TableProvider>))
+        Ok(table.map(|t| Arc::new(ShardedTable::new(self.0.clone(), t, ScanKind::All)) as Arc<dyn TableProvider>))
     }
 
     async fn table_type(&self, name: &str) -> Result<Option<TableType>> {
@@ -118,25 +123,25 @@ impl SchemaProvider for Tables {
     }
 }
 
-struct System {
-    scope: Arc<Scope>,
-    engine: Arc<Inner>,
+struct SystemSchemaProvider {
+    query_ctx: Arc<QueryContext>,
+    engine: Arc<EngineState>,
 }
 
-impl std::fmt::Debug for System {
+impl std::fmt::Debug for SystemSchemaProvider {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.scope.fmt(f)
+        self.query_ctx.fmt(f)
     }
 }
 
 #[async_trait]
-impl SchemaProvider for System {
+impl SchemaProvider for SystemSchemaProvider {
     fn table_names(&self) -> Vec<String> {
         system_tables::NAMES.iter().map(|n| (*n).to_owned()).collect()
     }
 
     async fn table(&self, name: &str) -> Result<Option<Arc<dyn TableProvider>>> {
-        system_tables::table(name, &self.scope, &self.engine).await
+        system_tables::table(name, &self.query_ctx, &self.engine).await
     }
 
     async fn table_type(&self, name: &str) -> Result<Option<TableType>> {
@@ -153,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_lists_of_what_there_is_are_about_the_catalog() {
+    fn only_schema_listings_are_catalog_queries() {
         for (database, sql, expected) in [
             ("d", "SELECT * FROM system.tables", true),
             ("d", "SELECT count(*) FROM phone JOIN \"system\" . \"devices\" USING (device_id)", true),
@@ -161,12 +166,12 @@ mod tests {
             ("d", "describe phone", true),
             ("system", "SELECT * FROM databases", true),
             ("information_schema", "SELECT * FROM schemata", true),
-            // They are wanted most when the metadata group has no leader.
+            // These tables are needed most when the metadata group has no leader.
             ("d", "SELECT * FROM system.nodes, system.shards", false),
             ("system", "SELECT * FROM nodes", false),
             ("d", "SELECT system FROM devices ORDER BY system DESC", false),
         ] {
-            assert_eq!(is_asked_about(&crate::limits::tokens(sql, 1_000).unwrap(), database), expected, "{sql}");
+            assert_eq!(is_catalog_query(&crate::limits::tokenize(sql, 1_000).unwrap(), database), expected, "{sql}");
         }
     }
 }

@@ -1,8 +1,10 @@
-//! What bounds queries: memory, disk, time, number; and the threads that they run on. One query's journey is [`crate::run`].
+//! The query engine: its runtime, its options and its limits on memory, disk, time and concurrency.
+//! The query path is in `crate::execution`.
 //!
-//! Queries have a runtime of their own, so that raft and heartbeats never queue behind them; its threads have large
-//! stacks, because planning recurses over the statement. A query stops within a batch's time of its deadline, of
-//! `KILL QUERY`, or of its asker going away ([`crate::stop`]).
+//! Queries run on a dedicated runtime, so that Raft and heartbeats never queue behind them. Its
+//! threads have large stacks, because planning recurses over the statement. A query stops within
+//! about one batch of its deadline, a `KILL QUERY` or a client disconnect (see
+//! `crate::cancellation`).
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -20,61 +22,65 @@ use tokio::runtime::{Handle, Runtime};
 use tokio::sync::{mpsc, oneshot};
 use tracing::Instrument;
 
-use crate::answer::{Answer, Task, WAITING_BATCHES, overdue};
-use crate::distribute::visits::Visits;
-use crate::distribute::whole::WentWhole;
-use crate::distribute::{self, Able, PeerService, Worker};
+use crate::answer::{AbortOnDrop, RESULT_CHANNEL_CAPACITY, ResultStream, wait_for_cancellation};
+use crate::distribute::visits::RemoteContexts;
+use crate::distribute::whole::RouteCache;
+use crate::distribute::{self, PeerCapabilities, PeerService, Worker};
 use crate::error::Error;
-use crate::memory::pool::Pool;
+use crate::memory::pool::QueryMemoryPool;
 use crate::memory::spill;
 use crate::metrics::Metrics;
-use crate::panics::{self, Until};
+use crate::panics::{self, PanicGuard};
 use crate::plan_cache::PlanCache;
-use crate::run::begun::Begun;
-use crate::run::{Question, Reach, drive};
-use crate::running::{Asked, Running};
-use crate::session::Sessions;
-use crate::sources::Sources;
-use crate::stop::Stop;
+use crate::run::begun::ResultHeader;
+use crate::run::{ExecutionScope, QueryExecution, drive};
+use crate::running::{AdmissionRequest, QueryRegistry};
+use crate::session::SessionCache;
+use crate::sources::SystemSources;
+use crate::stop::QueryCancellation;
 use crate::{Result, command};
 
-/// Planning recurses over the statement; what `limits` lets through fits well into this.
+/// Stack size of query threads. Planning recurses over the statement; anything that `limits`
+/// accepts fits comfortably.
 const STACK_BYTES: usize = 32 << 20;
-/// Threads that wait for disks at most; scans queue for them and never hold one while their reader is slow.
+/// Maximum number of threads for blocking disk reads. Scans queue for them and never hold one while
+/// their consumer is slow.
 const BLOCKING_THREADS: usize = 64;
 
-/// How old what a query reads with [`Consistency::Stale`] may be if it does not say.
+/// Default maximum staleness of a [`Consistency::Stale`] read.
 pub const DEFAULT_MAX_LAG: Duration = Duration::from_secs(600);
 
-/// What bounds queries.
+/// Resource limits of the query engine.
 #[derive(Clone)]
 pub struct QueryOptions {
-    /// Bytes that all queries together may hold; beyond that they spill, then fail.
+    /// Memory budget of all queries together, in bytes. Queries that exceed it spill, and then
+    /// fail.
     pub memory_bytes: usize,
-    /// Where they spill; emptied when the engine starts.
+    /// Directory for spill files. It is emptied when the engine starts.
     pub spill_dir: PathBuf,
-    /// Bytes that may be spilled.
+    /// Maximum total size of the spill files, in bytes.
     pub spill_bytes: u64,
-    /// Files that they may be in, all of them open.
+    /// Maximum number of spill files. Each holds a file descriptor.
     pub spill_files: usize,
-    /// Time that a query has if it does not say; `FLUSH` and `COMPACT` have `max_timeout` then.
+    /// Timeout of a query that specifies none. `FLUSH` and `COMPACT` default to `max_timeout`
+    /// instead.
     pub default_timeout: Duration,
-    /// Time that a query may ask for at most.
+    /// Maximum timeout that a query may request.
     pub max_timeout: Duration,
-    /// Queries under way at once.
+    /// Maximum number of concurrent queries.
     pub max_concurrent: usize,
-    /// Of those, queries with one token.
+    /// Maximum number of concurrent queries per token.
     pub max_concurrent_per_token: usize,
-    /// Bytes of a statement.
+    /// Maximum length of a statement, in bytes.
     pub max_sql_bytes: usize,
-    /// Threads that compute.
+    /// Number of compute threads.
     pub threads: usize,
-    /// The time of day.
+    /// The wall clock.
     pub clock: Clock,
 }
 
 impl QueryOptions {
-    /// Moderate bounds for a node that spills into `spill_dir`.
+    /// Returns moderate default limits for a node that spills into `spill_dir`.
     pub fn new(spill_dir: PathBuf, clock: Clock) -> QueryOptions {
         QueryOptions {
             memory_bytes: 512 << 20,
@@ -92,38 +98,38 @@ impl QueryOptions {
     }
 }
 
-/// Whether a query may take the quick ways: pruning, last rows, declared order, groups by stretches, statistics. The answer must not
-/// depend on it.
+/// Enables or disables alluvium's optimizations: pruning, the last-value cache, declared scan
+/// orderings, run aggregates and statistics. Results must be the same either way.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub enum Shortcuts {
-    /// As fast as it goes.
+pub enum Optimizations {
+    /// Use all optimizations.
     #[default]
     On,
-    /// Everything is read and computed; for tests.
+    /// Read and compute everything. Used as the reference in tests.
     Off,
 }
 
-/// What happens when a shard cannot be read.
+/// Policy for shards that cannot be read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Partial {
-    /// The query fails and names it.
+pub enum PartialResults {
+    /// Fail the query with an error that names the shard.
     #[default]
-    Refuse,
-    /// The answer lacks its rows and names it.
+    Reject,
+    /// Omit the shard's rows and report the shard as missing.
     Allow,
 }
 
-/// What the door lets through.
+/// The kinds of statement that a request may run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Verbs {
-    /// Questions only.
-    Ask,
-    /// Questions, and commands that change something.
+pub enum AccessMode {
+    /// Queries only.
+    ReadOnly,
+    /// Queries, and commands that modify state.
     #[default]
-    AskAndChange,
+    ReadWrite,
 }
 
-/// The value of a `$name` in a statement.
+/// The value of a `$name` parameter.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Parameter {
     /// NULL.
@@ -132,104 +138,111 @@ pub enum Parameter {
     Bool(bool),
     /// A signed integer.
     Int(i64),
-    /// An integer that only fits unsigned.
+    /// An unsigned integer that does not fit into `i64`.
     UInt(u64),
     /// A float.
     Float(f64),
-    /// A text; compared with a time it is read as one.
+    /// A string. It is parsed as a timestamp when compared with one.
     Text(String),
 }
 
-/// How one query wants to be run.
+/// Per-query options.
 #[derive(Clone, Debug, Default)]
 pub struct RunOptions {
-    /// Its deadline, instead of the default.
+    /// Timeout, instead of the engine's default.
     pub timeout: Option<Duration>,
-    /// Values for `$name`.
+    /// Values of the `$name` parameters.
     pub parameters: BTreeMap<String, Parameter>,
-    /// Quick ways.
-    pub shortcuts: Shortcuts,
-    /// Missing shards.
-    pub partial: Partial,
-    /// Commands.
-    pub verbs: Verbs,
-    /// What the asker may see and do.
+    /// Whether optimizations are enabled.
+    pub optimizations: Optimizations,
+    /// Policy for shards that cannot be read.
+    pub partial: PartialResults,
+    /// Whether commands that modify state are allowed.
+    pub access_mode: AccessMode,
+    /// The client's permissions.
     pub access: Access,
-    /// How fresh.
+    /// Consistency level of the reads.
     pub consistency: Consistency,
-    /// How old stale rows may be, instead of [`DEFAULT_MAX_LAG`].
+    /// Maximum staleness of a stale read, instead of [`DEFAULT_MAX_LAG`].
     pub max_lag: Option<Duration>,
 }
 
-/// How fresh an answer must be.
+/// Consistency level of a query.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Consistency {
-    /// It holds every write that was acknowledged before.
+    /// The result includes every write that was acknowledged before the query arrived.
     #[default]
     Linearizable,
-    /// Any replica may be read whose rows are not older than the query allows; the answer says how old they are.
+    /// Any replica within the query's staleness limit may be read. The result reports its
+    /// staleness.
     Stale,
 }
 
-/// Runs SQL. One per node.
+/// The SQL engine. Each node has one.
 pub struct Engine {
-    inner: Arc<Inner>,
+    inner: Arc<EngineState>,
     runtime: Option<Runtime>,
 }
 
-pub(crate) struct Inner {
+pub(crate) struct EngineState {
     pub cluster: Arc<Cluster>,
     pub options: QueryOptions,
-    pub sources: Sources,
-    pub running: Arc<Running>,
-    pub sessions: Sessions,
-    pub plans: PlanCache,
-    pub went_whole: WentWhole,
-    /// The nodes that run a task in one request.
-    pub able: Able,
+    pub sources: SystemSources,
+    pub registry: Arc<QueryRegistry>,
+    pub sessions: SessionCache,
+    pub plan_cache: PlanCache,
+    pub route_cache: RouteCache,
+    /// Tracks which peers support single-request tasks.
+    pub peer_capabilities: PeerCapabilities,
     pub metrics: Metrics,
-    /// Runs of queries that have work here.
-    pub visits: Visits,
-    /// Runs stages of plans.
+    /// Contexts of the query attempts that have tasks on this node.
+    pub remote_contexts: RemoteContexts,
+    /// Runs the stages of distributed plans.
     pub worker: Worker,
 }
 
 impl Engine {
-    /// An engine with a runtime of its own. Removes the spill folder of an earlier process.
-    pub fn new(cluster: Arc<Cluster>, options: QueryOptions, sources: Sources) -> Result<Arc<Engine>> {
-        let failed = |what: &str, e: &dyn std::fmt::Display| Error::Engine { message: format!("could not {what}: {e}") };
+    /// Creates an engine with its own runtime, and removes the spill directory of an earlier
+    /// process.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the spill directory cannot be removed or the runtime cannot be started.
+    pub fn new(cluster: Arc<Cluster>, options: QueryOptions, sources: SystemSources) -> Result<Arc<Engine>> {
+        let startup_error = |action: &str, e: &dyn std::fmt::Display| Error::Internal { message: format!("failed to {action}: {e}") };
         match std::fs::remove_dir_all(&options.spill_dir) {
             Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
-                return Err(failed(&format!("empty the spill folder {}", options.spill_dir.display()), &e));
+                return Err(startup_error(&format!("clear the spill directory {}", options.spill_dir.display()), &e));
             }
             _ => {}
         }
         let env = RuntimeEnvBuilder::new()
-            .with_memory_pool(Arc::new(Pool::new(options.memory_bytes)))
-            .with_disk_manager_builder(spill::disk(&options))
+            .with_memory_pool(Arc::new(QueryMemoryPool::new(options.memory_bytes)))
+            .with_disk_manager_builder(spill::disk_manager(&options))
             .build_arc()?;
-        // The one store that DataFusion registers by itself: the server's own files.
+        // DataFusion registers the local file system by default. Queries must not reach the
+        // server's files.
         env.deregister_object_store(ObjectStoreUrl::local_filesystem().as_ref())?;
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(options.threads)
             .max_blocking_threads(BLOCKING_THREADS)
             .thread_stack_size(STACK_BYTES)
-            .thread_name(panics::THREAD)
-            .on_thread_start(|| storage::urgency::Urgency::OneAtATime.take())
+            .thread_name(panics::QUERY_THREAD_NAME)
+            .on_thread_start(|| storage::urgency::ThreadPriority::Normal.apply())
             .enable_time()
             .build()
-            .map_err(|e| failed("start the query threads", &e))?;
-        panics::count();
+            .map_err(|e| startup_error("start the query threads", &e))?;
+        panics::install_hook();
         let metrics = Metrics::default();
-        let after = cluster.peers().map_or(0, |_| numbers_of(cluster.node_id()).start);
-        let inner = Arc::new_cyclic(|engine| Inner {
-            worker: distribute::worker(engine.clone(), env.clone()),
-            sessions: Sessions::new(env, &options),
-            running: Running::new(after, options.max_concurrent, options.max_concurrent_per_token, metrics.clone()),
-            plans: PlanCache::default(),
-            went_whole: WentWhole::default(),
-            able: Able::default(),
-            visits: Visits::default(),
+        let last_id = cluster.peers().map_or(0, |_| query_id_range(cluster.node_id()).start);
+        let inner = Arc::new_cyclic(|engine| EngineState {
+            worker: distribute::new_worker(engine.clone(), env.clone()),
+            sessions: SessionCache::new(env, &options),
+            registry: QueryRegistry::new(last_id, options.max_concurrent, options.max_concurrent_per_token, metrics.clone()),
+            plan_cache: PlanCache::default(),
+            route_cache: RouteCache::default(),
+            peer_capabilities: PeerCapabilities::default(),
+            remote_contexts: RemoteContexts::default(),
             cluster,
             options,
             sources,
@@ -238,109 +251,151 @@ impl Engine {
         Ok(Arc::new(Engine { inner, runtime: Some(runtime) }))
     }
 
-    /// Figures over all queries.
+    /// Returns the metrics of all queries.
     pub fn metrics(&self) -> &Metrics {
         &self.inner.metrics
     }
 
-    /// Where queries run.
+    /// Returns the handle of the query runtime.
     pub(crate) fn handle(&self) -> &Handle {
-        self.runtime.as_ref().expect("the runtime goes with the engine").handle()
+        self.runtime.as_ref().expect("the runtime lives as long as the engine").handle()
     }
 
-    /// The longest statement that is read, for doors that must not read more.
+    /// Returns the maximum statement length in bytes, so that protocol handlers can limit what they
+    /// read.
     pub fn max_sql_bytes(&self) -> usize {
         self.inner.options.max_sql_bytes
     }
 
-    /// Runs one statement, on this node and on those that it needs. Returns once its first rows are there.
-    pub fn run<'a>(&'a self, database: &'a str, sql: &'a str, options: RunOptions) -> BoxFuture<'a, Result<Answer>> {
-        // Boxed, and no `async fn`: one of these is compiled anew by each crate that awaits it, here with all of the planner.
-        Box::pin(self.start(database, sql, options, (self.inner.options.clock)(), Reach::Cluster))
+    /// Runs one statement, on this node and on any others that it needs. Returns once the first
+    /// rows are available.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the statement is invalid or not permitted, if a limit is exceeded, or if execution
+    /// fails before the first rows. Later errors are returned by [`ResultStream::next`].
+    pub fn run<'a>(&'a self, database: &'a str, sql: &'a str, options: RunOptions) -> BoxFuture<'a, Result<ResultStream>> {
+        // Boxed rather than an `async fn`, which every crate that awaits it would compile again,
+        // together with the whole planner.
+        Box::pin(self.start(database, sql, options, (self.inner.options.clock)(), ExecutionScope::Cluster))
     }
 
-    /// Runs a statement for another node that found all of it to be here.
-    pub(crate) async fn run_here(&self, database: &str, sql: &str, options: RunOptions, now: Timestamp) -> Result<Answer> {
-        self.start(database, sql, options, now, Reach::Here).await
+    /// Runs a statement that another node forwarded because all of its shards are on this node.
+    pub(crate) async fn run_forwarded(&self, database: &str, sql: &str, options: RunOptions, now: Timestamp) -> Result<ResultStream> {
+        self.start(database, sql, options, now, ExecutionScope::Local).await
     }
 
-    async fn start(&self, database: &str, sql: &str, options: RunOptions, now: Timestamp, reach: Reach) -> Result<Answer> {
+    async fn start(
+        &self,
+        database: &str,
+        sql: &str,
+        options: RunOptions,
+        now: Timestamp,
+        execution_scope: ExecutionScope,
+    ) -> Result<ResultStream> {
         let engine = self.inner.clone();
         let started = Instant::now();
         let timeout = match options.timeout {
-            Some(asked) => asked.min(engine.options.max_timeout),
-            None if command::is_upkeep(sql) => engine.options.max_timeout,
+            Some(requested) => requested.min(engine.options.max_timeout),
+            None if command::is_maintenance(sql) => engine.options.max_timeout,
             None => engine.options.default_timeout,
         };
-        let asked = Asked { database, sql, access: &options.access, started: now, timeout, is_remedy: command::is_remedy(sql) };
-        let mut ticket = engine.running.admit(asked).inspect_err(|_| {
-            self.inner.metrics.refused.inc();
+        let request = AdmissionRequest {
+            database,
+            sql,
+            access: &options.access,
+            started: now,
+            timeout,
+            is_query_management: command::is_query_management(sql),
+        };
+        let mut permit = engine.registry.admit(request).inspect_err(|_| {
+            self.inner.metrics.rejected.inc();
         })?;
-        let (id, stop, mut killed) = (ticket.id, ticket.stop.clone(), ticket.killed.clone());
-        let abandoned = Abandon(stop.clone());
-        let question =
-            Question { engine, database: database.into(), sql: sql.to_owned(), options, now, reach, has_refreshed: false.into() };
-        let (parts, receiver) = mpsc::channel(WAITING_BATCHES);
-        let (ready, begun) = oneshot::channel();
+        let (id, cancellation, mut killed) = (permit.id, permit.cancellation.clone(), permit.killed.clone());
+        let abandon_guard = AbandonOnDrop(cancellation.clone());
+        let execution = QueryExecution {
+            engine,
+            database: database.into(),
+            sql: sql.to_owned(),
+            options,
+            now,
+            execution_scope,
+            has_refreshed: false.into(),
+        };
+        let (sender, receiver) = mpsc::channel(RESULT_CHANNEL_CAPACITY);
+        let (header_sender, header_receiver) = oneshot::channel();
         let span = tracing::info_span!("query", id, database);
-        // Boxed: the request's whole task would be as large.
-        let driver = match Box::pin(question.pass_on(&mut ticket).instrument(span.clone())).await {
-            Some(Ok(answering)) if answering.is_little() => {
-                Box::pin(answering.pass_on(ticket, (ready, parts), Until::now(None)).instrument(span)).await;
+        // Boxed to keep the request's task small.
+        let driver = match Box::pin(execution.try_forward(&mut permit).instrument(span.clone())).await {
+            Some(Ok(started_query)) if started_query.is_small() => {
+                Box::pin(started_query.send_results(permit, (header_sender, sender), PanicGuard::new(None)).instrument(span)).await;
                 None
             }
-            Some(Ok(answering)) => {
-                let name = panics::name();
-                let passing = answering.pass_on(ticket, (ready, parts), Until::now(Some(name.clone()))).instrument(span);
-                Some(Task(self.handle().spawn(panics::noted(name, passing))))
+            Some(Ok(started_query)) => {
+                let query_key = panics::next_query_key();
+                let streaming =
+                    started_query.send_results(permit, (header_sender, sender), PanicGuard::new(Some(query_key.clone()))).instrument(span);
+                Some(AbortOnDrop(self.handle().spawn(panics::with_query_key(query_key, streaming))))
             }
-            failed => {
-                let driving = drive(question, failed.and_then(Result::err), ticket, (ready, parts)).instrument(span);
-                Some(Task(self.handle().spawn(trace::within(trace::current(), driving))))
+            forward_failure => {
+                let driving = drive(execution, forward_failure.and_then(Result::err), permit, (header_sender, sender)).instrument(span);
+                Some(AbortOnDrop(self.handle().spawn(trace::with_trace(trace::current(), driving))))
             }
         };
-        let begun = tokio::select! {
+        let header = tokio::select! {
             biased;
-            begun = begun => begun.unwrap_or_else(|_| Err(Error::Engine { message: "the query ended without an answer".to_owned() }))?,
-            e = overdue(&stop, &mut killed) => return Err(e),
+            header = header_receiver => header.unwrap_or_else(|_| Err(Error::Internal { message: "the query ended without a result".to_owned() }))?,
+            e = wait_for_cancellation(&cancellation, &mut killed) => return Err(e),
         };
-        let Begun { schema, scope, is_little } = begun;
-        Ok(Answer { id, schema, is_little, parts: receiver, scope, killed, started, over: false, _abandoned: abandoned, _driver: driver })
+        let ResultHeader { schema, query_ctx, is_small } = header;
+        Ok(ResultStream {
+            id,
+            schema,
+            is_small,
+            receiver: receiver,
+            query_ctx,
+            killed,
+            started,
+            finished: false,
+            _abandon_guard: abandon_guard,
+            _driver: driver,
+        })
     }
 
-    /// Answers what other nodes ask of this one's queries.
+    /// Returns the service that handles query RPCs from other nodes.
     pub fn peer_service(self: &Arc<Engine>) -> PeerService {
         PeerService::new(self.clone())
     }
 
-    pub(crate) fn inner(&self) -> &Arc<Inner> {
+    pub(crate) fn inner(&self) -> &Arc<EngineState> {
         &self.inner
     }
 }
 
 impl Drop for Engine {
     fn drop(&mut self) {
-        // Waiting for the threads here would block whoever drops the engine; queries under way just end.
+        // Waiting for the threads would block the caller. Running queries are simply aborted.
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
         }
     }
 }
 
-/// The numbers of a node's queries: they are the cluster's, so that `KILL QUERY` means one. Two nodes may have the same, which is rare.
-pub(crate) fn numbers_of(node: NodeId) -> Range<u64> {
-    const OF_ONE_NODE: u64 = 1 << 32;
-    const NODES: u64 = 1 << 20;
-    let start = (node.0 % NODES) * OF_ONE_NODE;
-    start..start + OF_ONE_NODE
+/// Returns the range of query ids that `node` assigns. Ids are cluster-wide, so that `KILL QUERY`
+/// is unambiguous, except in the rare case that two nodes map to the same range.
+pub(crate) fn query_id_range(node: NodeId) -> Range<u64> {
+    const IDS_PER_NODE: u64 = 1 << 32;
+    const MAX_NODES: u64 = 1 << 20;
+    let start = (node.0 % MAX_NODES) * IDS_PER_NODE;
+    start..start + IDS_PER_NODE
 }
 
-/// Ends a query that nobody waits for.
-pub(crate) struct Abandon(Arc<Stop>);
+/// Cancels a query when dropped.
+pub(crate) struct AbandonOnDrop(Arc<QueryCancellation>);
 
-impl Drop for Abandon {
+impl Drop for AbandonOnDrop {
     fn drop(&mut self) {
-        // The task is ended when it yields; a step that does not asks this.
+        // The task is aborted at its next yield. Operators that do not yield poll this flag.
         self.0.abandon();
     }
 }

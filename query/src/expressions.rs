@@ -1,4 +1,5 @@
-//! Changes expressions in a plan whose columns keep their names: other steps know them by these.
+//! Helpers that rewrite the expressions of a logical plan while preserving output column names,
+//! which other nodes refer to.
 
 use datafusion::common::tree_node::{Transformed, TreeNode};
 use datafusion::common::{DFSchema, Result};
@@ -6,31 +7,38 @@ use datafusion::logical_expr::expr_rewriter::NamePreserver;
 use datafusion::logical_expr::utils::merge_schema;
 use datafusion::logical_expr::{Expr, LogicalPlan};
 
-/// Those of one step.
-pub(crate) fn changed(step: LogicalPlan, change: impl Fn(Expr) -> Result<Transformed<Expr>>) -> Result<Transformed<LogicalPlan>> {
-    let names = NamePreserver::new(&step);
-    let named = |expression: Expr| {
+/// Rewrites the expressions of one plan node.
+pub(crate) fn rewrite_node_exprs(
+    node: LogicalPlan,
+    rewrite: impl Fn(Expr) -> Result<Transformed<Expr>>,
+) -> Result<Transformed<LogicalPlan>> {
+    let names = NamePreserver::new(&node);
+    let rewrite_preserving_name = |expression: Expr| {
         let name = names.save(&expression);
-        Ok(change(expression)?.update_data(|changed| name.restore(changed)))
+        Ok(rewrite(expression)?.update_data(|rewritten| name.restore(rewritten)))
     };
-    step.map_expressions(|expression| match expression {
-        // Only those in it have names.
-        Expr::GroupingSet(_) => expression.map_children(named),
-        _ => named(expression),
+    node.map_expressions(|expression| match expression {
+        // Only the members of a grouping set have names.
+        Expr::GroupingSet(_) => expression.map_children(rewrite_preserving_name),
+        _ => rewrite_preserving_name(expression),
     })
 }
 
-/// Every part of every expression, inner ones first.
-pub(crate) fn all_changed(plan: LogicalPlan, change: impl Fn(Expr) -> Transformed<Expr>) -> Result<LogicalPlan> {
-    let plan = plan.transform_up_with_subqueries(|step| changed(step, |e| e.transform_up(|part| Ok(change(part)))))?;
+/// Rewrites every subexpression in the plan and its subqueries, bottom-up.
+pub(crate) fn rewrite_all_exprs(plan: LogicalPlan, rewrite: impl Fn(Expr) -> Transformed<Expr>) -> Result<LogicalPlan> {
+    let plan = plan.transform_up_with_subqueries(|node| rewrite_node_exprs(node, |e| e.transform_up(|subexpr| Ok(rewrite(subexpr)))))?;
     Ok(plan.data)
 }
 
-/// The same for who asks for types, by the columns that a step gets.
-pub(crate) fn all_changed_by_type(plan: LogicalPlan, change: impl Fn(Expr, &DFSchema) -> Result<Transformed<Expr>>) -> Result<LogicalPlan> {
-    let plan = plan.transform_up_with_subqueries(|step| {
-        let schema = merge_schema(&step.inputs());
-        changed(step, |e| e.transform_up(|part| change(part, &schema)))
+/// Like [`rewrite_all_exprs`], but also passes each node's input schema, for rewrites that depend
+/// on types.
+pub(crate) fn rewrite_all_exprs_with_schema(
+    plan: LogicalPlan,
+    rewrite: impl Fn(Expr, &DFSchema) -> Result<Transformed<Expr>>,
+) -> Result<LogicalPlan> {
+    let plan = plan.transform_up_with_subqueries(|node| {
+        let schema = merge_schema(&node.inputs());
+        rewrite_node_exprs(node, |e| e.transform_up(|subexpr| rewrite(subexpr, &schema)))
     })?;
     Ok(plan.data)
 }

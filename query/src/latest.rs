@@ -1,7 +1,8 @@
-//! `latest(TABLE)`: the newest row of each series.
+//! The `latest(TABLE)` table function, which returns the latest row of each series.
 //!
-//! The shard's last rows answer it where they are sure (docs/rules.md#11); elsewhere it is computed from the scan, which is
-//! in order of series and time, as the last row of each run. Both must give the same rows.
+//! It is served from the shard's last-value cache where that is known to be correct
+//! (docs/rules.md#11). Otherwise it is computed from a scan, which is ordered by series and time,
+//! by taking the last row of each run. Both paths must return the same rows.
 
 use std::sync::Arc;
 
@@ -11,41 +12,41 @@ use datafusion::arrow::compute::{concat_batches, take_record_batch};
 use datafusion::catalog::{TableFunctionArgs, TableFunctionImpl, TableProvider};
 use datafusion::common::{Result, plan_err};
 use datafusion::logical_expr::Expr;
-use storage::scan::Rows;
-use storage::{ScanColumn, ScanRequest, View, trimmed};
+use storage::scan::BatchIter;
+use storage::{ReadView, ScanColumn, ScanRequest, compact_batch};
 
-use crate::engine::Shortcuts;
+use crate::engine::Optimizations;
 use crate::error::Error;
-use crate::scope::Scope;
-use crate::table::{Table, Which};
+use crate::scope::QueryContext;
+use crate::table::{ScanKind, ShardedTable};
 
-/// The table function.
+/// The `latest` table function.
 #[derive(Debug)]
-pub(crate) struct Latest;
+pub(crate) struct LatestFunction;
 
-impl TableFunctionImpl for Latest {
+impl TableFunctionImpl for LatestFunction {
     fn call_with_args(&self, args: TableFunctionArgs<'_, '_>) -> Result<Arc<dyn TableProvider>> {
         let [Expr::Column(name)] = args.exprs() else {
-            return plan_err!("latest() takes the name of one table: latest(phone)");
+            return plan_err!("latest() expects one table name, as in latest(phone)");
         };
-        let scope = Scope::of(args.session().config())?;
-        let database = name.relation.as_ref().map_or(&*scope.database, |r| r.table());
-        let found = scope.catalog.database(database).and_then(|d| Some((d, d.tables.get(&*name.name)?)));
-        let Some((database, table)) = found else {
-            return Err(Error::sql(format!("table '{database}.{}' not found", name.name)).inside());
+        let query_ctx = QueryContext::from_config(args.session().config())?;
+        let database = name.relation.as_ref().map_or(&*query_ctx.database, |r| r.table());
+        let lookup = query_ctx.catalog.database(database).and_then(|d| Some((d, d.tables.get(&*name.name)?)));
+        let Some((database, table)) = lookup else {
+            return Err(Error::sql(format!("table '{database}.{}' not found", name.name)).into_datafusion());
         };
-        Ok(Arc::new(Table::new(database.clone(), table.clone(), Which::Latest)))
+        Ok(Arc::new(ShardedTable::new(database.clone(), table.clone(), ScanKind::Latest)))
     }
 }
 
-/// The newest row of each series of one shard.
-pub(crate) fn rows(view: &View, shortcuts: Shortcuts, request: &ScanRequest) -> storage::Result<Rows> {
-    if shortcuts == Shortcuts::On
-        && let Some(newest) = at_hand(view, request)?
+/// Returns the latest row of each series in one shard.
+pub(crate) fn latest_rows(view: &ReadView, optimizations: Optimizations, request: &ScanRequest) -> storage::Result<BatchIter> {
+    if optimizations == Optimizations::On
+        && let Some(latest) = cached_rows(view, request)?
     {
-        return Ok(newest);
+        return Ok(latest);
     }
-    let asked = request.projection.clone();
+    let output_columns = request.projection.clone();
     let mut request = request.clone();
     request.times = i64::MIN..=i64::MAX;
     let tags: Vec<ScanColumn> = request.table.tags().into_iter().map(|c| ScanColumn::Column(c.id)).collect();
@@ -56,70 +57,74 @@ pub(crate) fn rows(view: &View, shortcuts: Shortcuts, request: &ScanRequest) -> 
     }
     let key = tags.iter().filter_map(|t| request.projection.iter().position(|p| p == t)).collect();
     let rows = view.scan(&request)?;
-    Ok(Box::new(LastOfRuns { rows, key, asked: asked.len(), held: None, ended: false }))
+    Ok(Box::new(LastRowPerSeries { rows, key, output_column_count: output_columns.len(), pending: None, finished: false }))
 }
 
-/// The newest row of each series of one shard, if they are at hand.
-pub(crate) fn at_hand(view: &View, request: &ScanRequest) -> storage::Result<Option<Rows>> {
-    Ok(view.latest(request)?.map(|batches| Box::new(batches.into_iter().map(Ok)) as Rows))
+/// Returns the latest row of each series from the last-value cache, or `None` if the cache cannot
+/// serve the request.
+pub(crate) fn cached_rows(view: &ReadView, request: &ScanRequest) -> storage::Result<Option<BatchIter>> {
+    Ok(view.latest(request)?.map(|batches| Box::new(batches.into_iter().map(Ok)) as BatchIter))
 }
 
-/// Keeps the last row of each run of equal keys; the last run's is held back until it is known to have ended.
-struct LastOfRuns {
-    rows: Rows,
+/// Keeps the last row of each run of equal keys. The final row of a batch is held back until its
+/// run is known to have ended.
+struct LastRowPerSeries {
+    rows: BatchIter,
     key: Vec<usize>,
-    /// How many columns were asked for: they come first, the others were only needed to tell series apart.
-    asked: usize,
-    held: Option<RecordBatch>,
-    ended: bool,
+    /// Number of requested columns. They come first; the others were only added to identify the
+    /// series.
+    output_column_count: usize,
+    pending: Option<RecordBatch>,
+    finished: bool,
 }
 
-impl LastOfRuns {
-    fn step(&mut self, batch: RecordBatch) -> storage::Result<RecordBatch> {
-        let batch = match self.held.take() {
-            Some(held) => concat_batches(&batch.schema(), [&held, &batch]).expect("batches of one scan have one schema"),
+impl LastRowPerSeries {
+    fn process_batch(&mut self, batch: RecordBatch) -> storage::Result<RecordBatch> {
+        let batch = match self.pending.take() {
+            Some(pending) => concat_batches(&batch.schema(), [&pending, &batch]).expect("batches of one scan have one schema"),
             None => batch,
         };
         let key: Vec<ArrayRef> = self.key.iter().map(|&i| batch.column(i).clone()).collect();
-        // A table without tags is one series.
+        // A table without tags is a single series.
         let mut last: Vec<u32> = match key.is_empty() {
             true => vec![batch.num_rows() as u32 - 1],
-            false => partition(&key).expect("tags can be compared").ranges().iter().map(|r| r.end as u32 - 1).collect(),
+            false => partition(&key).expect("tags are comparable").ranges().iter().map(|r| r.end as u32 - 1).collect(),
         };
-        let open = last.pop().expect("the batch has a row");
-        let held = take_record_batch(&batch, &UInt32Array::from(vec![open])).expect("the row is in the batch");
-        // It would bring the texts of this batch and of all before it into the next one.
-        self.held = Some(trimmed(held));
+        let pending_index = last.pop().expect("the batch has a row");
+        let pending = take_record_batch(&batch, &UInt32Array::from(vec![pending_index])).expect("the row is in the batch");
+        // Compact the row, or it would keep the string buffers of this and all earlier batches
+        // alive.
+        self.pending = Some(compact_batch(pending));
         Ok(take_record_batch(&batch, &UInt32Array::from(last)).expect("the rows are in the batch"))
     }
 
-    fn cut(&self, batch: RecordBatch) -> RecordBatch {
-        let asked: Vec<usize> = (0..self.asked).collect();
-        trimmed(batch.project(&asked).expect("the asked columns come first"))
+    fn project_output(&self, batch: RecordBatch) -> RecordBatch {
+        let indices: Vec<usize> = (0..self.output_column_count).collect();
+        compact_batch(batch.project(&indices).expect("the requested columns come first"))
     }
 }
 
-impl Iterator for LastOfRuns {
+impl Iterator for LastRowPerSeries {
     type Item = storage::Result<RecordBatch>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        while !self.ended {
+        while !self.finished {
             match self.rows.next() {
                 Some(Ok(batch)) if batch.num_rows() == 0 => {}
-                Some(Ok(batch)) => match self.step(batch) {
-                    Ok(done) if done.num_rows() == 0 => {}
-                    Ok(done) => return Some(Ok(self.cut(done))),
+                Some(Ok(batch)) => match self.process_batch(batch) {
+                    Ok(output) if output.num_rows() == 0 => {}
+                    Ok(output) => return Some(Ok(self.project_output(output))),
                     Err(e) => return Some(Err(e)),
                 },
                 Some(Err(e)) => {
-                    self.ended = true;
-                    self.held = None;
+                    self.finished = true;
+                    self.pending = None;
                     return Some(Err(e));
                 }
-                None => self.ended = true,
+                None => self.finished = true,
             }
         }
-        self.held.take().map(|held| Ok(self.cut(held)))
+        self.pending.take().map(|pending| Ok(self.project_output(pending)))
     }
 }
 
@@ -130,15 +135,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn newest_rows_bring_no_texts_of_other_rows() {
+    fn latest_rows_do_not_retain_other_string_buffers() {
         let batch = |i: i64| -> storage::Result<RecordBatch> {
             let devices = [i, i + 1].map(|device| format!("longer than a view, {device}"));
             let devices: ArrayRef = Arc::new(StringViewArray::from_iter_values(devices));
             Ok(RecordBatch::try_from_iter([("device_id", devices)]).unwrap())
         };
-        let newest = LastOfRuns { rows: Box::new((0..9).map(batch)), key: vec![0], asked: 1, held: None, ended: false };
-        let newest: Vec<RecordBatch> = newest.map(|batch| batch.unwrap()).collect();
-        assert_eq!(newest.iter().map(RecordBatch::num_rows).sum::<usize>(), 10);
-        assert!(newest.iter().all(|batch| batch.column(0).as_string_view().data_buffers().len() == 1));
+        let latest =
+            LastRowPerSeries { rows: Box::new((0..9).map(batch)), key: vec![0], output_column_count: 1, pending: None, finished: false };
+        let latest: Vec<RecordBatch> = latest.map(|batch| batch.unwrap()).collect();
+        assert_eq!(latest.iter().map(RecordBatch::num_rows).sum::<usize>(), 10);
+        assert!(latest.iter().all(|batch| batch.column(0).as_string_view().data_buffers().len() == 1));
     }
 }

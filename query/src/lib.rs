@@ -1,36 +1,32 @@
-//! Runs SQL over what the shards keep: DataFusion on top, views of shards below.
+//! SQL query engine: DataFusion on top of the shards' read views.
 //!
-//! `query` does not know how points arrived, nor raft. DataFusion stays in this crate; status codes stay in [`http`].
-//! [`Engine::run`] admits a statement. Its journey from there is in `run`: refuse what is too large, command or plan, execute, answer.
+//! This crate knows nothing about ingestion or Raft, and it is the only one that depends on
+//! DataFusion. [`Engine::run`] admits a statement. `execution` then checks the limits, runs it as a
+//! command or plans it as a query, and streams the result.
 //!
-//! | file | answers |
+//! | Module | Contents |
 //! |---|---|
-//! | [`engine`] | what bounds queries: memory, disk, time, number; their threads |
-//! | `run` | the journey of one statement, begun anew where that can help; its answer from the first rows on |
-//! | `distribute` | queries over several nodes |
-//! | [`answer`] | rows on their way to the one who asked |
-//! | `limits` | is this text small and flat enough to be planned? |
-//! | `command` | `FLUSH`, `CREATE DATABASE`, … : what was said; having it done |
-//! | [`memory`] | what queries may hold, what they do hold, and where they put the rest |
-//! | `session`, `catalog`, `scope` | DataFusion's settings; tables as SQL sees them; what the scans of one query share |
-//! | `sweep` | which scans can stop early when only the newest rows are wanted |
-//! | `newest` | which aggregates need no more than the newest row of each series |
-//! | `stretches` | groups that are looked up once for many rows that follow each other |
-//! | `table`, `prune`, `shard_scan` | filters in, shards and spans out; the leaf that reads one shard |
-//! | `latest` | the newest row of each series |
-//! | `functions` | which a statement may call, and their bounds |
-//! | `expressions` | changes those of a plan, whose columns keep their names |
-//! | `corrections` | where DataFusion gives another answer than SQL |
-//! | `system_tables` | `system.shards`, `system.queries`, … |
-//! | `plan_cache` | plans of questions about one device, ready made |
-//! | `wide_rows` | what one large value may take that stands beside many rows |
-//! | `panics` | an answer during which there was one is not taken for whole |
-//! | [`sources`] | what other parts of the program know and SQL shows |
-//! | `stop` | until when a query may run, asked by steps that do not yield |
-//! | `running` | queries under way and the last ones: bound, `KILL QUERY`, `system.queries` |
-//! | `formats` | rows to JSON, CSV, Arrow, Parquet, a drawn table |
-//! | [`http`] | the doors `/sql` and `/api/v3/query_sql` |
-//! | [`error`], [`metrics`] | why a query failed; figures |
+//! | `engine` | entry point, runtime, and limits on memory, disk, time and concurrency |
+//! | `execution` | the query path of one statement, including retries |
+//! | `result_stream` | the result as the client receives it |
+//! | `distributed`, `rpc` | execution across nodes |
+//! | `sql` | dialect, parameters and the read-only check |
+//! | `limits` | size and complexity limits, checked before planning |
+//! | `statement` | `FLUSH`, `CREATE DATABASE` and other administrative statements |
+//! | `session`, `catalog` | DataFusion configuration, catalog providers and system tables |
+//! | `context` | state shared by all scans of one query |
+//! | `scan` | table provider, pruning, the shard scan operator and `latest()` |
+//! | `optimizer` | time-ordered limits, last-value aggregates and run aggregates |
+//! | `plan_cache` | cached plans for single-device queries |
+//! | `functions` | the available SQL functions and their limits |
+//! | `workarounds` | fixes for cases in which DataFusion deviates from SQL semantics |
+//! | `batch_limits` | limits on batches in which a large value is repeated over many rows |
+//! | `cancellation` | deadlines and cancellation, including operators that do not yield |
+//! | `runtime` | memory pool and accounting, query registry, panic detection and metrics |
+//! | `system_sources` | data that other crates provide for the system tables |
+//! | `formats` | JSON, CSV, Arrow, Parquet and table encoders |
+//! | `expr_util`, `arrow_util` | helpers for expressions and Arrow arrays |
+//! | `error` | the error type and its hints |
 
 pub mod answer;
 pub mod engine;
@@ -65,14 +61,14 @@ mod system_tables;
 mod table;
 mod wide_rows;
 
-pub use answer::Answer;
+pub use answer::ResultStream;
 pub use distribute::PeerService;
-pub use engine::{Consistency, DEFAULT_MAX_LAG, Engine, Parameter, Partial, QueryOptions, RunOptions, Shortcuts, Verbs};
+pub use engine::{AccessMode, Consistency, DEFAULT_MAX_LAG, Engine, Optimizations, Parameter, PartialResults, QueryOptions, RunOptions};
 pub use error::Error;
 pub use formats::Format;
 pub use metrics::Metrics;
 pub use scope::Lag;
-pub use sources::{Node, RefusedLine, Setting, Sources};
+pub use sources::{NodeRow, RejectedLineRow, SettingRow, SystemSources};
 
-/// What query's functions give.
+/// The result type of this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;

@@ -1,11 +1,15 @@
-//! The last value of each device in plain SQL, without reading all history.
+//! Optimizer rule that serves "last value per device" queries from the last-value cache instead of
+//! scanning all history.
 //!
-//! What `last_value(v ORDER BY time)`, `DISTINCT ON (device_id) … ORDER BY device_id, time DESC`, `max(time)` and `DISTINCT` give of
-//! tags is told by the newest row of each series. [`NewestRows`] finds such aggregates, and their scans give these rows alone where a
-//! shard has them at hand, as for `latest(TABLE)`. Elsewhere they give all rows: the plan is right with both.
+//! The latest row of each series determines the result of `last_value(v ORDER BY time)`, `DISTINCT
+//! ON (device_id) … ORDER BY device_id, time
+//! DESC`, `max(time)` and `DISTINCT` over tags. [`LastValuePushdown`] finds such aggregates and
+//! lets their scans return only those rows if the shard has them cached, as for `latest(TABLE)`.
+//! Otherwise the scans return all rows; the plan is correct in both cases.
 //!
-//! Between scan and aggregate may stand what passes on the newest row of a series if it passes on any: conditions on tags, and a time
-//! from which on rows are wanted. What is not understood has all rows read.
+//! Operators between the scan and the aggregate must pass the latest row of a series if they pass
+//! any of its rows. Filters on tags and lower bounds on time do. Anything unrecognized causes a
+//! full scan.
 
 use std::sync::Arc;
 
@@ -27,23 +31,23 @@ use model::ColumnKind;
 use storage::ScanColumn;
 
 use crate::shard_scan::ShardScanExec;
-use crate::table::Which;
+use crate::table::ScanKind;
 
-/// The optimizer rule.
+/// The optimizer rule; see the module documentation.
 #[derive(Debug)]
-pub(crate) struct NewestRows;
+pub(crate) struct LastValuePushdown;
 
-impl PhysicalOptimizerRule for NewestRows {
+impl PhysicalOptimizerRule for LastValuePushdown {
     fn optimize(&self, plan: Arc<dyn ExecutionPlan>, _config: &ConfigOptions) -> Result<Arc<dyn ExecutionPlan>> {
-        let plan = plan.transform_up(|step| {
-            let is_told = step.downcast_ref::<AggregateExec>().is_some_and(is_told_by_newest);
-            if is_told { step.transform_up(at_least_latest) } else { Ok(Transformed::no(step)) }
+        let plan = plan.transform_up(|operator| {
+            let is_eligible = operator.downcast_ref::<AggregateExec>().is_some_and(needs_only_latest_rows);
+            if is_eligible { operator.transform_up(use_last_value_cache) } else { Ok(Transformed::no(operator)) }
         })?;
         Ok(plan.data)
     }
 
     fn name(&self) -> &str {
-        "NewestRows"
+        "LastValuePushdown"
     }
 
     fn schema_check(&self) -> bool {
@@ -51,96 +55,102 @@ impl PhysicalOptimizerRule for NewestRows {
     }
 }
 
-fn at_least_latest(step: Arc<dyn ExecutionPlan>) -> Result<Transformed<Arc<dyn ExecutionPlan>>> {
-    let Some(scan) = step.downcast_ref::<ShardScanExec>() else { return Ok(Transformed::no(step)) };
-    Ok(Transformed::yes(Arc::new(scan.at_least_latest())))
+fn use_last_value_cache(operator: Arc<dyn ExecutionPlan>) -> Result<Transformed<Arc<dyn ExecutionPlan>>> {
+    let Some(scan) = operator.downcast_ref::<ShardScanExec>() else { return Ok(Transformed::no(operator)) };
+    Ok(Transformed::yes(Arc::new(scan.with_latest_if_cached())))
 }
 
-/// What a value is to a series.
+/// Describes how an expression varies within a series.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
-    /// The same in all of its rows: made of tags and constants.
-    Same,
-    /// The row's time.
+enum ExprKind {
+    /// Constant within a series: it depends only on tags and literals.
+    SeriesConstant,
+    /// The time column.
     Time,
     Other,
 }
 
-/// Whether an aggregate gives the same without the rows that are not the newest of their series.
-fn is_told_by_newest(aggregate: &AggregateExec) -> bool {
-    let Some(input) = columns(aggregate.input()) else { return false };
+/// Returns whether the aggregate's result depends only on the latest row of each series.
+fn needs_only_latest_rows(aggregate: &AggregateExec) -> bool {
+    let Some(input) = classify_columns(aggregate.input()) else { return false };
     let mut groups = aggregate.group_expr().expr().iter();
     let mut calls = aggregate.aggr_expr().iter().zip(aggregate.filter_expr());
-    groups.all(|(group, _)| kind(group, &input) == Kind::Same)
-        && calls
-            .all(|(call, filter)| filter.as_ref().is_none_or(|condition| passes_newest(condition, &input)) && takes_newest(call, &input))
+    groups.all(|(group, _)| classify_expr(group, &input) == ExprKind::SeriesConstant)
+        && calls.all(|(call, filter)| {
+            filter.as_ref().is_none_or(|condition| preserves_latest_row(condition, &input)) && uses_only_latest_row(call, &input)
+        })
 }
 
-/// The columns of a step that passes on the newest row of a series if it passes on any; `None`: another may come without it.
-fn columns(step: &Arc<dyn ExecutionPlan>) -> Option<Vec<Kind>> {
-    // Which rows a limit lets through rests on all of them.
-    if step.fetch().is_some() {
+/// Classifies the output columns of `operator`. Returns `None` if it may pass an older row of a
+/// series without the latest one.
+fn classify_columns(operator: &Arc<dyn ExecutionPlan>) -> Option<Vec<ExprKind>> {
+    // The rows that pass a limit depend on all other rows.
+    if operator.fetch().is_some() {
         return None;
     }
-    if let Some(scan) = step.downcast_ref::<ShardScanExec>() {
-        let request = &scan.parts().request;
-        let kind = |column: &ScanColumn| match column {
-            ScanColumn::Time => Kind::Time,
+    if let Some(scan) = operator.downcast_ref::<ShardScanExec>() {
+        let request = &scan.config().request;
+        let classify = |column: &ScanColumn| match column {
+            ScanColumn::Time => ExprKind::Time,
             ScanColumn::Column(id) => match request.table.column_by_id(*id).map(|column| column.kind) {
-                Some(ColumnKind::Tag { .. }) => Kind::Same,
-                _ => Kind::Other,
+                Some(ColumnKind::Tag { .. }) => ExprKind::SeriesConstant,
+                _ => ExprKind::Other,
             },
         };
-        return (scan.parts().which == Which::Every).then(|| request.projection.iter().map(kind).collect());
+        return (scan.config().kind == ScanKind::All).then(|| request.projection.iter().map(classify).collect());
     }
-    if let Some(projection) = step.downcast_ref::<ProjectionExec>() {
-        let input = columns(projection.input())?;
-        return Some(projection.expr().iter().map(|column| kind(&column.expr, &input)).collect());
+    if let Some(projection) = operator.downcast_ref::<ProjectionExec>() {
+        let input = classify_columns(projection.input())?;
+        return Some(projection.expr().iter().map(|column| classify_expr(&column.expr, &input)).collect());
     }
-    let filter = step.downcast_ref::<FilterExec>()?;
-    let input = columns(filter.input())?;
-    if !passes_newest(filter.predicate(), &input) {
+    let filter = operator.downcast_ref::<FilterExec>()?;
+    let input = classify_columns(filter.input())?;
+    if !preserves_latest_row(filter.predicate(), &input) {
         return None;
     }
     Some(match filter.projection() {
-        Some(kept) => kept.iter().map(|&column| input[column]).collect(),
+        Some(indices) => indices.iter().map(|&column| input[column]).collect(),
         None => input,
     })
 }
 
-fn kind(value: &Arc<dyn PhysicalExpr>, columns: &[Kind]) -> Kind {
+fn classify_expr(value: &Arc<dyn PhysicalExpr>, columns: &[ExprKind]) -> ExprKind {
     if let Some(column) = value.downcast_ref::<Column>() {
         return columns[column.index()];
     }
-    let is_same = !is_volatile(value) && collect_columns(value).iter().all(|column| columns[column.index()] == Kind::Same);
-    if is_same { Kind::Same } else { Kind::Other }
+    let is_series_constant =
+        !is_volatile(value) && collect_columns(value).iter().all(|column| columns[column.index()] == ExprKind::SeriesConstant);
+    if is_series_constant { ExprKind::SeriesConstant } else { ExprKind::Other }
 }
 
-/// Whether a condition that any row of a series meets is met by its newest.
-fn passes_newest(condition: &Arc<dyn PhysicalExpr>, columns: &[Kind]) -> bool {
-    let is_after = |term: &BinaryExpr| {
-        let sides = (kind(term.left(), columns), kind(term.right(), columns));
+/// Returns whether the latest row of a series satisfies `condition` whenever any of its rows does.
+fn preserves_latest_row(condition: &Arc<dyn PhysicalExpr>, columns: &[ExprKind]) -> bool {
+    let is_lower_time_bound = |term: &BinaryExpr| {
+        let sides = (classify_expr(term.left(), columns), classify_expr(term.right(), columns));
         match term.op() {
-            Operator::Gt | Operator::GtEq => sides == (Kind::Time, Kind::Same),
-            Operator::Lt | Operator::LtEq => sides == (Kind::Same, Kind::Time),
+            Operator::Gt | Operator::GtEq => sides == (ExprKind::Time, ExprKind::SeriesConstant),
+            Operator::Lt | Operator::LtEq => sides == (ExprKind::SeriesConstant, ExprKind::Time),
             _ => false,
         }
     };
-    let passes =
-        |term: &Arc<dyn PhysicalExpr>| kind(term, columns) == Kind::Same || term.downcast_ref::<BinaryExpr>().is_some_and(is_after);
+    let passes = |term: &Arc<dyn PhysicalExpr>| {
+        classify_expr(term, columns) == ExprKind::SeriesConstant || term.downcast_ref::<BinaryExpr>().is_some_and(is_lower_time_bound)
+    };
     split_conjunction(condition).into_iter().all(passes)
 }
 
-/// Whether a function makes nothing of rows that are not the newest of their series.
-fn takes_newest(call: &AggregateFunctionExpr, columns: &[Kind]) -> bool {
+/// Returns whether an aggregate function ignores all but the latest row of each series.
+fn uses_only_latest_row(call: &AggregateFunctionExpr, columns: &[ExprKind]) -> bool {
     let descending = match call.fun().name() {
-        "max" => return call.expressions().iter().all(|value| kind(value, columns) == Kind::Time),
+        "max" => return call.expressions().iter().all(|value| classify_expr(value, columns) == ExprKind::Time),
         "first_value" => true,
         "last_value" => false,
         _ => return false,
     };
-    // What comes before the time chooses among series, what comes after it among rows of one time.
-    let by_time = call.order_bys().iter().find(|by| kind(&by.expr, columns) != Kind::Same);
-    let is_newest = by_time.is_some_and(|by| kind(&by.expr, columns) == Kind::Time && by.options.descending == descending);
-    is_newest && !call.ignore_nulls()
+    // Sort keys before the time choose between series. Keys after it only break ties between equal
+    // timestamps.
+    let by_time = call.order_bys().iter().find(|key| classify_expr(&key.expr, columns) != ExprKind::SeriesConstant);
+    let selects_latest =
+        by_time.is_some_and(|key| classify_expr(&key.expr, columns) == ExprKind::Time && key.options.descending == descending);
+    selects_latest && !call.ignore_nulls()
 }

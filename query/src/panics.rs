@@ -1,10 +1,11 @@
-//! Panics on query threads: an answer during which there was one is not taken for whole.
+//! Detection of panics on query threads, so that a truncated result is never reported as complete.
 //!
-//! Steps of a plan run in tasks that hand their rows on through channels. A task that panics drops its end, and to whoever
-//! reads the rows they have ended well. So each task knows the query that it works for ([`noted`]), and gives that on to the
-//! tasks that DataFusion spawns from it: the query fails, and no other. Where nobody knows whose a task was, all queries
-//! that are under way fail, and can be asked again. Where storage reads bytes that may be damaged, it takes a panic of the decoder for
-//! that by itself.
+//! Operators run in tasks that pass their batches through channels. A task that panics drops its
+//! sender, which the consumer sees as a normal end of stream. Each task therefore records its query
+//! ([`with_query_key`]) and passes it on to the tasks that DataFusion spawns from it, so that a
+//! panic fails only that query. A panic that cannot be attributed fails all running queries, which
+//! clients can retry. Decoder panics on possibly corrupt data are excluded, because storage reports
+//! them as corruption.
 
 use std::any::Any;
 use std::collections::VecDeque;
@@ -17,77 +18,78 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 
 use crate::error::Error;
-use crate::memory::heap::Payer;
+use crate::memory::heap::MemoryAccount;
 
-/// The name of threads that run queries.
-pub(crate) const THREAD: &str = "query";
-/// Queries that panicked and are remembered. Of one that is forgotten it is as if nobody knew whose the panic was.
-const REMEMBERED: usize = 1_000;
+/// Name of the query runtime's threads.
+pub(crate) const QUERY_THREAD_NAME: &str = "query";
+/// Maximum number of panicked queries tracked. An evicted entry counts as an unattributed panic.
+const MAX_TRACKED_QUERIES: usize = 1_000;
 
 tokio::task_local! {
-    /// The query that a task works for.
+    /// Key of the query that the task belongs to.
     static QUERY: Arc<str>;
 }
 
-static OF_NOBODY: AtomicU64 = AtomicU64::new(0);
-static OF_QUERIES: Mutex<VecDeque<Arc<str>>> = Mutex::new(VecDeque::new());
-static COUNTED: Once = Once::new();
+static UNATTRIBUTED_PANICS: AtomicU64 = AtomicU64::new(0);
+static PANICKED_QUERIES: Mutex<VecDeque<Arc<str>>> = Mutex::new(VecDeque::new());
+static INSTALL_HOOK: Once = Once::new();
 
-/// Notes panics of query threads from now on, beside what else is done about them.
-pub(crate) fn count() {
-    COUNTED.call_once(|| {
-        set_join_set_tracer(&Inherited).expect("nobody else traces tasks");
-        let before = std::panic::take_hook();
+/// Installs a panic hook that records panics of query threads and then calls the previous hook.
+pub(crate) fn install_hook() {
+    INSTALL_HOOK.call_once(|| {
+        set_join_set_tracer(&QueryTaskTracer).expect("no other task tracer is installed");
+        let previous_hook = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
-            if std::thread::current().name() == Some(THREAD) && !storage::damage_is_expected() {
-                note(QUERY.try_with(Arc::clone).ok());
+            if std::thread::current().name() == Some(QUERY_THREAD_NAME) && !storage::is_catching_decode_panics() {
+                record_panic(QUERY.try_with(Arc::clone).ok());
             }
-            before(panic);
+            previous_hook(panic);
         }));
     });
 }
 
-fn note(query: Option<Arc<str>>) {
+fn record_panic(query: Option<Arc<str>>) {
     let Some(query) = query else {
-        OF_NOBODY.fetch_add(1, Ordering::SeqCst);
+        UNATTRIBUTED_PANICS.fetch_add(1, Ordering::SeqCst);
         return;
     };
-    let mut queries = OF_QUERIES.lock();
-    if queries.len() == REMEMBERED {
+    let mut queries = PANICKED_QUERIES.lock();
+    if queries.len() == MAX_TRACKED_QUERIES {
         queries.pop_front();
-        OF_NOBODY.fetch_add(1, Ordering::SeqCst);
+        UNATTRIBUTED_PANICS.fetch_add(1, Ordering::SeqCst);
     }
     queries.push_back(query);
 }
 
-/// A name that no other query of this process has.
-pub(crate) fn name() -> Arc<str> {
-    static NAMES: AtomicU64 = AtomicU64::new(0);
-    NAMES.fetch_add(1, Ordering::Relaxed).to_string().into()
+/// Returns a query key that is unique within this process.
+pub(crate) fn next_query_key() -> Arc<str> {
+    static NEXT_KEY: AtomicU64 = AtomicU64::new(0);
+    NEXT_KEY.fetch_add(1, Ordering::Relaxed).to_string().into()
 }
 
-/// Work for a query, whose panics are those of all tasks that it spawns through DataFusion.
-pub(crate) fn noted<F: Future>(query: Arc<str>, work: F) -> impl Future<Output = F::Output> {
+/// Runs `work` so that its panics, and those of the tasks that it spawns through DataFusion, are
+/// attributed to `query`.
+pub(crate) fn with_query_key<F: Future>(query: Arc<str>, work: F) -> impl Future<Output = F::Output> {
     QUERY.scope(query, work)
 }
 
-/// Gives the query of a task, and who pays for its memory, on to those that it spawns.
-struct Inherited;
+/// Propagates a task's query key and memory account to the tasks that it spawns.
+struct QueryTaskTracer;
 
-type Anything = Box<dyn Any + Send>;
+type AnyOutput = Box<dyn Any + Send>;
 
-impl JoinSetTracer for Inherited {
-    fn trace_future(&self, work: BoxFuture<'static, Anything>) -> BoxFuture<'static, Anything> {
-        let work = Payer::current().pays_task(work);
+impl JoinSetTracer for QueryTaskTracer {
+    fn trace_future(&self, work: BoxFuture<'static, AnyOutput>) -> BoxFuture<'static, AnyOutput> {
+        let work = MemoryAccount::current().charge_future(work);
         match QUERY.try_with(Arc::clone) {
             Ok(query) => QUERY.scope(query, work).boxed(),
             Err(_) => work.boxed(),
         }
     }
 
-    fn trace_block(&self, work: Box<dyn FnOnce() -> Anything + Send>) -> Box<dyn FnOnce() -> Anything + Send> {
-        let payer = Payer::current();
-        let work = move || payer.pays(work);
+    fn trace_block(&self, work: Box<dyn FnOnce() -> AnyOutput + Send>) -> Box<dyn FnOnce() -> AnyOutput + Send> {
+        let account = MemoryAccount::current();
+        let work = move || account.charge(work);
         match QUERY.try_with(Arc::clone) {
             Ok(query) => Box::new(move || QUERY.sync_scope(query, work)),
             Err(_) => Box::new(work),
@@ -95,25 +97,27 @@ impl JoinSetTracer for Inherited {
     }
 }
 
-/// What was seen until some moment.
+/// Detects the panics that occur after its creation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Until {
+pub(crate) struct PanicGuard {
     query: Option<Arc<str>>,
-    of_nobody: u64,
+    unattributed_panics: u64,
 }
 
-impl Until {
-    /// For a query, or for whoever is to hear only of panics that are nobody's.
-    pub(crate) fn now(query: Option<Arc<str>>) -> Until {
-        Until { query, of_nobody: OF_NOBODY.load(Ordering::SeqCst) }
+impl PanicGuard {
+    /// Creates a guard for `query`. With `None`, it detects only unattributed panics.
+    pub(crate) fn new(query: Option<Arc<str>>) -> PanicGuard {
+        PanicGuard { query, unattributed_panics: UNATTRIBUTED_PANICS.load(Ordering::SeqCst) }
     }
 
-    /// An error if there was a panic since.
-    pub(crate) fn none_since(&self) -> Result<(), Error> {
-        let own = self.query.as_ref().is_some_and(|query| OF_QUERIES.lock().contains(query));
-        match own || OF_NOBODY.load(Ordering::SeqCst) != self.of_nobody {
+    /// Fails if a relevant panic has occurred since the guard was created.
+    pub(crate) fn check(&self) -> Result<(), Error> {
+        let has_panicked = self.query.as_ref().is_some_and(|query| PANICKED_QUERIES.lock().contains(query));
+        match has_panicked || UNATTRIBUTED_PANICS.load(Ordering::SeqCst) != self.unattributed_panics {
             false => Ok(()),
-            true => Err(Error::Engine { message: "a step of a query panicked, and the rows may lack some: the log says where".to_owned() }),
+            true => Err(Error::Internal {
+                message: "a query operator panicked and the result may be incomplete: see the server log".to_owned(),
+            }),
         }
     }
 }
@@ -125,20 +129,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_panic_of_a_query_thread_is_seen_by_its_query_and_else_by_all() {
-        count();
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).thread_name(THREAD).build().unwrap();
-        let [a, b] = ["a", "b"].map(|name| (Arc::<str>::from(name), Until::now(Some(name.into()))));
+    fn panic_fails_its_own_query_or_all_if_unattributed() {
+        install_hook();
+        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).thread_name(QUERY_THREAD_NAME).build().unwrap();
+        let [a, b] = ["a", "b"].map(|name| (Arc::<str>::from(name), PanicGuard::new(Some(name.into()))));
         let spawns = async { SpawnedTask::spawn(async { panic!("on purpose") }).await.is_err() };
-        assert!(runtime.block_on(runtime.spawn(noted(a.0, spawns))).unwrap());
-        assert!(a.1.none_since().is_err());
-        assert!(b.1.none_since().is_ok());
+        assert!(runtime.block_on(runtime.spawn(with_query_key(a.0, spawns))).unwrap());
+        assert!(a.1.check().is_err());
+        assert!(b.1.check().is_ok());
 
         let panics = |name: &str| std::thread::Builder::new().name(name.to_owned()).spawn(|| panic!("on purpose")).unwrap().join().is_err();
         assert!(panics("another"));
-        assert!(b.1.none_since().is_ok());
-        assert!(panics(THREAD));
-        assert!(b.1.none_since().is_err());
-        assert!(Until::now(Some(b.0)).none_since().is_ok());
+        assert!(b.1.check().is_ok());
+        assert!(panics(QUERY_THREAD_NAME));
+        assert!(b.1.check().is_err());
+        assert!(PanicGuard::new(Some(b.0)).check().is_ok());
     }
 }

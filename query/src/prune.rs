@@ -1,8 +1,9 @@
-//! Decides which shards, which span of time and which tag values a scan must read.
+//! Scan pruning: derives the shards, the time range and the tag values that a scan must read.
 //!
-//! Given the filters of a scan, returns bounds that every row which can pass them lies in. It may return too much, which
-//! costs time; it must never return too little, which would lose rows. The filters themselves stay above the scan, and
-//! those that are not understood are ignored: new SQL functions are slow before they are fast. No IO here.
+//! The bounds contain every row that can pass the scan's filters. Bounds that are too wide only
+//! cost time, but bounds that are too narrow would lose rows. The filters themselves stay above the
+//! scan, and unrecognized ones are ignored, so new SQL functions are correct by default. This
+//! module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -18,48 +19,48 @@ use storage::TagFilter;
 
 const DAY_NS: i128 = 86_400_000_000_000;
 
-/// Bounds that contain every row which can pass some filters.
+/// Bounds that contain every row that can pass a set of filters.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Bounds {
-    /// First and last instant, both inclusive; empty if first > last.
+pub(crate) struct ScanBounds {
+    /// First and last timestamp, both inclusive. The range is empty if first > last.
     times: (i128, i128),
-    /// Tags that must have one of these values (`None`: absent).
+    /// Allowed values per tag; `None` means that the tag is absent.
     tags: BTreeMap<ColumnId, BTreeSet<Option<String>>>,
 }
 
-impl Bounds {
-    /// No bounds at all.
-    pub(crate) fn all() -> Bounds {
-        Bounds { times: (i64::MIN.into(), i64::MAX.into()), tags: BTreeMap::new() }
+impl ScanBounds {
+    /// Returns bounds that exclude nothing.
+    pub(crate) fn unbounded() -> ScanBounds {
+        ScanBounds { times: (i64::MIN.into(), i64::MAX.into()), tags: BTreeMap::new() }
     }
 
-    /// The bounds of rows that pass all of `filters`.
-    pub(crate) fn of(filters: &[Expr], table: &TableSchema) -> Bounds {
-        filters.iter().map(|f| bounds(f, table)).fold(Bounds::all(), Bounds::and)
+    /// Returns the bounds of the rows that pass all `filters`.
+    pub(crate) fn from_filters(filters: &[Expr], table: &TableSchema) -> ScanBounds {
+        filters.iter().map(|f| filter_bounds(f, table)).fold(ScanBounds::unbounded(), ScanBounds::and)
     }
 
-    /// Whether they leave anything out.
-    pub(crate) fn is_all(&self) -> bool {
-        *self == Bounds::all()
+    /// Returns whether the bounds exclude nothing.
+    pub(crate) fn is_unbounded(&self) -> bool {
+        *self == ScanBounds::unbounded()
     }
 
-    /// Whether no row can pass.
+    /// Returns whether no row can pass.
     pub(crate) fn is_empty(&self) -> bool {
         self.times.0 > self.times.1 || self.tags.values().any(BTreeSet::is_empty)
     }
 
-    /// The span of time in storage's words.
+    /// Returns the time range for a storage scan.
     pub(crate) fn times(&self) -> RangeInclusive<i64> {
         let clamp = |t: i128| t.clamp(i64::MIN.into(), i64::MAX.into()) as i64;
         clamp(self.times.0)..=clamp(self.times.1)
     }
 
-    /// The tag values in storage's words.
+    /// Returns the tag filters for a storage scan.
     pub(crate) fn tags(&self) -> Vec<TagFilter> {
         self.tags.iter().map(|(column, values)| TagFilter { column: *column, values: values.iter().cloned().collect() }).collect()
     }
 
-    /// The shards among `shards` that can hold such rows.
+    /// Returns those `shards` that can hold matching rows.
     pub(crate) fn shards(&self, database: &DatabaseSchema, table: &TableSchema, map: &ShardMap, shards: Vec<ShardId>) -> Vec<ShardId> {
         if self.is_empty() {
             return Vec::new();
@@ -67,7 +68,8 @@ impl Bounds {
         let Some(values) = table.column(&database.routing_tag).and_then(|c| self.tags.get(&c.id)) else {
             return shards;
         };
-        // A series without the routing tag lies wherever the hash of its whole key says.
+        // A series without the routing tag is routed by the hash of its full key, so it can be in
+        // any shard.
         let Some(values) = values.iter().map(|v| v.as_deref()).collect::<Option<Vec<&str>>>() else {
             return shards;
         };
@@ -76,19 +78,19 @@ impl Bounds {
         shards.into_iter().filter(|s| owners.contains(s)).collect()
     }
 
-    fn of_times(first: i128, last: i128) -> Bounds {
-        Bounds { times: (first, last), ..Bounds::all() }
+    fn from_time_range(first: i128, last: i128) -> ScanBounds {
+        ScanBounds { times: (first, last), ..ScanBounds::unbounded() }
     }
 
-    fn of_tag(column: ColumnId, values: impl IntoIterator<Item = Option<String>>) -> Bounds {
-        Bounds { tags: BTreeMap::from([(column, values.into_iter().collect())]), ..Bounds::all() }
+    fn from_tag_values(column: ColumnId, values: impl IntoIterator<Item = Option<String>>) -> ScanBounds {
+        ScanBounds { tags: BTreeMap::from([(column, values.into_iter().collect())]), ..ScanBounds::unbounded() }
     }
 
-    fn and(mut self, other: Bounds) -> Bounds {
+    fn and(mut self, other: ScanBounds) -> ScanBounds {
         self.times = (self.times.0.max(other.times.0), self.times.1.min(other.times.1));
         for (column, values) in other.tags {
             match self.tags.get_mut(&column) {
-                Some(mine) => mine.retain(|v| values.contains(v)),
+                Some(existing) => existing.retain(|v| values.contains(v)),
                 None => {
                     self.tags.insert(column, values);
                 }
@@ -97,7 +99,7 @@ impl Bounds {
         self
     }
 
-    fn or(mut self, other: Bounds) -> Bounds {
+    fn or(mut self, other: ScanBounds) -> ScanBounds {
         if self.is_empty() {
             return other;
         }
@@ -113,8 +115,8 @@ impl Bounds {
     }
 }
 
-/// The shards that can hold rows with these tag values.
-pub(crate) fn shards_of_tags(
+/// Returns those `shards` that can hold rows with these tag values.
+pub(crate) fn shards_for_tags(
     database: &DatabaseSchema,
     table: &TableSchema,
     tags: &[TagFilter],
@@ -122,101 +124,108 @@ pub(crate) fn shards_of_tags(
     shards: Vec<ShardId>,
 ) -> Vec<ShardId> {
     let tags = tags.iter().map(|tag| (tag.column, tag.values.iter().cloned().collect())).collect();
-    Bounds { tags, ..Bounds::all() }.shards(database, table, map, shards)
+    ScanBounds { tags, ..ScanBounds::unbounded() }.shards(database, table, map, shards)
 }
 
-/// Whether a filter bounds anything, so that it is worth giving to the scan.
-pub(crate) fn understands(filter: &Expr, table: &TableSchema) -> bool {
-    !bounds(filter, table).is_all()
+/// Returns whether `filter` narrows the bounds, and is therefore worth pushing down to the scan.
+pub(crate) fn can_prune(filter: &Expr, table: &TableSchema) -> bool {
+    !filter_bounds(filter, table).is_unbounded()
 }
 
-fn bounds(filter: &Expr, table: &TableSchema) -> Bounds {
+fn filter_bounds(filter: &Expr, table: &TableSchema) -> ScanBounds {
     match filter {
         Expr::BinaryExpr(BinaryExpr { left, op, right }) => match op {
-            Operator::And => bounds(left, table).and(bounds(right, table)),
-            Operator::Or => bounds(left, table).or(bounds(right, table)),
-            _ => comparison(left, *op, right, table).or_else(|| comparison(right, op.swap()?, left, table)).unwrap_or_else(Bounds::all),
+            Operator::And => filter_bounds(left, table).and(filter_bounds(right, table)),
+            Operator::Or => filter_bounds(left, table).or(filter_bounds(right, table)),
+            _ => comparison_bounds(left, *op, right, table)
+                .or_else(|| comparison_bounds(right, op.swap()?, left, table))
+                .unwrap_or_else(ScanBounds::unbounded),
         },
         Expr::Between(Between { expr, negated: false, low, high }) => {
-            let low = comparison(expr, Operator::GtEq, low, table).unwrap_or_else(Bounds::all);
-            low.and(comparison(expr, Operator::LtEq, high, table).unwrap_or_else(Bounds::all))
+            let low = comparison_bounds(expr, Operator::GtEq, low, table).unwrap_or_else(ScanBounds::unbounded);
+            low.and(comparison_bounds(expr, Operator::LtEq, high, table).unwrap_or_else(ScanBounds::unbounded))
         }
         Expr::InList(InList { expr, list, negated: false }) => {
-            // One value that is not understood may be any value.
-            let each = list.iter().map(|v| comparison(expr, Operator::Eq, v, table));
-            match each.collect::<Option<Vec<Bounds>>>() {
-                Some(each) if !each.is_empty() => each.into_iter().reduce(Bounds::or).unwrap_or_else(Bounds::all),
-                _ => Bounds::all(),
+            // A single unrecognized value could match anything.
+            let each = list.iter().map(|v| comparison_bounds(expr, Operator::Eq, v, table));
+            match each.collect::<Option<Vec<ScanBounds>>>() {
+                Some(each) if !each.is_empty() => each.into_iter().reduce(ScanBounds::or).unwrap_or_else(ScanBounds::unbounded),
+                _ => ScanBounds::unbounded(),
             }
         }
-        Expr::IsNull(expr) => match tag(expr, table) {
-            Some(column) => Bounds::of_tag(column, [None]),
-            None => Bounds::all(),
+        Expr::IsNull(expr) => match as_tag_column(expr, table) {
+            Some(column) => ScanBounds::from_tag_values(column, [None]),
+            None => ScanBounds::unbounded(),
         },
-        Expr::Alias(alias) => bounds(&alias.expr, table),
-        Expr::Literal(ScalarValue::Boolean(Some(false)), _) => Bounds::of_times(1, 0),
-        _ => Bounds::all(),
+        Expr::Alias(alias) => filter_bounds(&alias.expr, table),
+        Expr::Literal(ScalarValue::Boolean(Some(false)), _) => ScanBounds::from_time_range(1, 0),
+        _ => ScanBounds::unbounded(),
     }
 }
 
-/// `column op literal`, if it is one that bounds something.
-fn comparison(column: &Expr, op: Operator, value: &Expr, table: &TableSchema) -> Option<Bounds> {
-    let value = literal(value)?;
+/// Returns the bounds of `column op value`, if it is a comparison with a literal that allows
+/// pruning.
+fn comparison_bounds(column: &Expr, op: Operator, value: &Expr, table: &TableSchema) -> Option<ScanBounds> {
+    let value = as_literal(value)?;
     if value.is_null() {
-        // A comparison with null is never true; but `IS NOT DISTINCT FROM` is, and comes here too.
-        return (op == Operator::Eq).then(|| Bounds::of_times(1, 0));
+        // A comparison with NULL is never true, except for `IS NOT DISTINCT FROM`, which also gets
+        // here.
+        return (op == Operator::Eq).then(|| ScanBounds::from_time_range(1, 0));
     }
-    let column = if op == Operator::Eq { uncut(column, value) } else { column };
-    if let Some(column) = tag(column, table) {
+    let column = if op == Operator::Eq { strip_truncation(column, value) } else { column };
+    if let Some(column) = as_tag_column(column, table) {
         return match op {
-            Operator::Eq => Some(Bounds::of_tag(column, [Some(text(value)?)])),
+            Operator::Eq => Some(ScanBounds::from_tag_values(column, [Some(as_string(value)?)])),
             _ => None,
         };
     }
-    let grain = time_grain(column)?;
-    let at = instant(value)?;
-    // With a coarser grain the column's value stands for instants up to one grain away, on either side of 1970.
-    let (first, last) = (at - grain, at + grain);
+    let precision = time_precision(column)?;
+    let timestamp = timestamp_ns(value)?;
+    // At a coarser precision, a value stands for timestamps up to one unit away, in either
+    // direction because of rounding before 1970.
+    let (first, last) = (timestamp - precision, timestamp + precision);
     Some(match op {
-        Operator::Eq => Bounds::of_times(first, last),
-        Operator::Gt if grain == 0 => Bounds::of_times(last + 1, i64::MAX.into()),
-        Operator::Lt if grain == 0 => Bounds::of_times(i64::MIN.into(), first - 1),
-        Operator::Gt | Operator::GtEq => Bounds::of_times(first, i64::MAX.into()),
-        Operator::Lt | Operator::LtEq => Bounds::of_times(i64::MIN.into(), last),
+        Operator::Eq => ScanBounds::from_time_range(first, last),
+        Operator::Gt if precision == 0 => ScanBounds::from_time_range(last + 1, i64::MAX.into()),
+        Operator::Lt if precision == 0 => ScanBounds::from_time_range(i64::MIN.into(), first - 1),
+        Operator::Gt | Operator::GtEq => ScanBounds::from_time_range(first, i64::MAX.into()),
+        Operator::Lt | Operator::LtEq => ScanBounds::from_time_range(i64::MIN.into(), last),
         _ => return None,
     })
 }
 
-/// What an expression is where it equals a value: `left(tag, 255)`, which `tag::VARCHAR(255)` becomes, has cut nothing off a shorter text.
-fn uncut<'a>(expr: &'a Expr, value: &ScalarValue) -> &'a Expr {
+/// Unwraps `left(tag, n)`, which `tag::VARCHAR(n)` becomes, if `value` is shorter than `n`: a
+/// matching tag cannot have been truncated.
+fn strip_truncation<'a>(expr: &'a Expr, value: &ScalarValue) -> &'a Expr {
     if let Expr::ScalarFunction(call) = expr
         && call.name() == "left"
-        && let [whole, length] = call.args.as_slice()
-        && let Some(ScalarValue::Int64(Some(length))) = literal(length)
-        && let Some(shorter) = text(value)
-        && usize::try_from(*length).is_ok_and(|length| shorter.chars().count() < length)
+        && let [inner, length] = call.args.as_slice()
+        && let Some(ScalarValue::Int64(Some(length))) = as_literal(length)
+        && let Some(compared_text) = as_string(value)
+        && usize::try_from(*length).is_ok_and(|length| compared_text.chars().count() < length)
     {
-        return uncut(whole, value);
+        return strip_truncation(inner, value);
     }
     expr
 }
 
-/// The tag that an expression is, casts between text types aside.
-fn tag(expr: &Expr, table: &TableSchema) -> Option<ColumnId> {
+/// Returns the tag that `expr` refers to, ignoring casts between string types.
+fn as_tag_column(expr: &Expr, table: &TableSchema) -> Option<ColumnId> {
     match expr {
         Expr::Column(column) => table.column(&column.name).filter(|c| matches!(c.kind, ColumnKind::Tag { .. })).map(|c| c.id),
-        Expr::Cast(cast) if is_text(cast.field.data_type()) => tag(&cast.expr, table),
-        Expr::Alias(alias) => tag(&alias.expr, table),
+        Expr::Cast(cast) if is_string_type(cast.field.data_type()) => as_tag_column(&cast.expr, table),
+        Expr::Alias(alias) => as_tag_column(&alias.expr, table),
         _ => None,
     }
 }
 
-/// The nanoseconds that one value of an expression over the time column stands for (0: exact), if it is such an expression.
-fn time_grain(expr: &Expr) -> Option<i128> {
+/// Returns the precision in nanoseconds (0 for exact) of `expr`, if it is the time column or a cast
+/// of it.
+fn time_precision(expr: &Expr) -> Option<i128> {
     match expr {
         Expr::Column(column) => (column.name == TIME_COLUMN).then_some(0),
         Expr::Cast(cast) => {
-            let inner = time_grain(&cast.expr)?;
+            let inner = time_precision(&cast.expr)?;
             let outer = match cast.field.data_type() {
                 DataType::Timestamp(unit, zone) if zone.as_deref().is_none_or(is_utc) => match unit {
                     TimeUnit::Nanosecond => 0,
@@ -229,30 +238,30 @@ fn time_grain(expr: &Expr) -> Option<i128> {
             };
             Some(inner.max(outer))
         }
-        Expr::Alias(alias) => time_grain(&alias.expr),
+        Expr::Alias(alias) => time_precision(&alias.expr),
         _ => None,
     }
 }
 
-fn literal(expr: &Expr) -> Option<&ScalarValue> {
+fn as_literal(expr: &Expr) -> Option<&ScalarValue> {
     match expr {
         Expr::Literal(value, _) => Some(value),
-        Expr::Alias(alias) => literal(&alias.expr),
+        Expr::Alias(alias) => as_literal(&alias.expr),
         _ => None,
     }
 }
 
-fn text(value: &ScalarValue) -> Option<String> {
+fn as_string(value: &ScalarValue) -> Option<String> {
     match value {
         ScalarValue::Utf8(Some(s)) | ScalarValue::Utf8View(Some(s)) | ScalarValue::LargeUtf8(Some(s)) => Some(s.clone()),
-        ScalarValue::Dictionary(_, inner) => text(inner),
+        ScalarValue::Dictionary(_, inner) => as_string(inner),
         _ => None,
     }
 }
 
-/// The nanosecond that a literal stands for.
-fn instant(value: &ScalarValue) -> Option<i128> {
-    let (zone, at) = match value {
+/// Converts a timestamp or date literal to nanoseconds since the Unix epoch.
+fn timestamp_ns(value: &ScalarValue) -> Option<i128> {
+    let (zone, timestamp) = match value {
         ScalarValue::TimestampNanosecond(Some(t), zone) => (zone, i128::from(*t)),
         ScalarValue::TimestampMicrosecond(Some(t), zone) => (zone, i128::from(*t) * 1_000),
         ScalarValue::TimestampMillisecond(Some(t), zone) => (zone, i128::from(*t) * 1_000_000),
@@ -261,11 +270,11 @@ fn instant(value: &ScalarValue) -> Option<i128> {
         ScalarValue::Date64(Some(ms)) => (&None, i128::from(*ms) * 1_000_000),
         _ => return None,
     };
-    zone.as_deref().is_none_or(is_utc).then_some(at)
+    zone.as_deref().is_none_or(is_utc).then_some(timestamp)
 }
 
-fn is_text(kind: &DataType) -> bool {
-    matches!(kind, DataType::Utf8 | DataType::LargeUtf8 | DataType::Utf8View)
+fn is_string_type(data_type: &DataType) -> bool {
+    matches!(data_type, DataType::Utf8 | DataType::LargeUtf8 | DataType::Utf8View)
 }
 
 fn is_utc(zone: &str) -> bool {
@@ -295,11 +304,11 @@ mod tests {
     }
 
     fn times(filter: Expr) -> RangeInclusive<i64> {
-        Bounds::of(&[filter], &table()).times()
+        ScanBounds::from_filters(&[filter], &table()).times()
     }
 
     fn devices(filter: Expr) -> Option<Vec<Option<String>>> {
-        let bounds = Bounds::of(&[filter], &table());
+        let bounds = ScanBounds::from_filters(&[filter], &table());
         bounds.tags().into_iter().find(|t| t.column == ColumnId(0)).map(|t| t.values)
     }
 
@@ -308,9 +317,9 @@ mod tests {
     }
 
     #[test]
-    fn comparisons_with_time_bound_it_exactly() {
+    fn time_comparisons_give_exact_bounds() {
         let (min, max) = (i64::MIN, i64::MAX);
-        for (filter, span) in [
+        for (filter, range) in [
             (col("time").eq(at(5)), 5..=5),
             (col("time").gt(at(5)), 6..=max),
             (col("time").gt_eq(at(5)), 5..=max),
@@ -328,12 +337,12 @@ mod tests {
             (col("time").eq(at(3)).or(col("v").eq(lit(1.0))), min..=max),
             (col("time").lt(at(i64::MIN)).or(col("time").eq(at(9))), 9..=9),
         ] {
-            assert_eq!(times(filter.clone()), span, "{filter}");
+            assert_eq!(times(filter.clone()), range, "{filter}");
         }
     }
 
     #[test]
-    fn coarser_times_bound_it_with_a_margin() {
+    fn coarser_precision_widens_the_bounds() {
         let second = 1_000_000_000;
         let seconds = || cast(col("time"), DataType::Timestamp(TimeUnit::Second, None));
         let value = lit(ScalarValue::TimestampSecond(Some(100), None));
@@ -346,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_in_another_zone_bounds_nothing() {
+    fn non_utc_timestamp_does_not_prune() {
         let berlin = || Some("Europe/Berlin".into());
         let cast = cast(col("time"), DataType::Timestamp(TimeUnit::Nanosecond, berlin()));
         assert_eq!(times(cast.eq(lit(ScalarValue::TimestampNanosecond(Some(5), berlin())))), i64::MIN..=i64::MAX);
@@ -355,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn tags_are_bound_by_equality_only() {
+    fn tags_are_pruned_by_equality_only() {
         for (filter, values) in [
             (col("device_id").eq(lit("a")), some(&["a"])),
             (lit("a").eq(col("device_id")), some(&["a"])),
@@ -393,12 +402,12 @@ mod tests {
         };
         let map = ShardMap::even(8);
         let all: Vec<ShardId> = (0..8).map(ShardId).collect();
-        let shards = |filter: Expr| Bounds::of(&[filter], &table).shards(&database, &table, &map, all.clone());
+        let shards = |filter: Expr| ScanBounds::from_filters(&[filter], &table).shards(&database, &table, &map, all.clone());
         for device in ["a", "b", "pump-17", "é"] {
             let owner = map.range_of(point::routing_hash_of_tag(database.id, device)).shard;
             assert_eq!(shards(col("device_id").eq(lit(device))), [owner]);
         }
-        assert_eq!(shards(col("device_id").is_null()), all, "a series without device may be anywhere");
+        assert_eq!(shards(col("device_id").is_null()), all, "a series without a device can be in any shard");
         assert_eq!(shards(col("device_id").is_null().or(col("device_id").eq(lit("a")))), all);
         assert_eq!(shards(col("os").eq(lit("a"))), all);
         assert_eq!(shards(col("time").gt(at(5))), all);

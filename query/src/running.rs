@@ -1,4 +1,5 @@
-//! Queries under way and the last that ended: their bound, `KILL QUERY`, `system.queries`.
+//! Registry of running and recently finished queries. It implements the concurrency limits,
+//! `KILL QUERY` and `system.queries`.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, VecDeque};
@@ -15,57 +16,57 @@ use tokio::sync::watch;
 use crate::Result;
 use crate::error::Error;
 use crate::metrics::Metrics;
-use crate::scope::Figures;
-use crate::stop::Stop;
+use crate::scope::QueryStats;
+use crate::stop::QueryCancellation;
 
-/// Ended queries that are remembered.
-const REMEMBERED: usize = 100;
-/// How many more are let in of what helps when there are too many: to see them, and to end one.
-const REMEDIES: usize = 8;
-/// Bytes of a query's text, and of its error, that are remembered.
-const SHOWN_BYTES: usize = 4_096;
+/// Number of finished queries that are retained.
+const HISTORY_LEN: usize = 100;
+/// Extra slots for `SHOW QUERIES` and `KILL QUERY`, so that they work when the limit is reached.
+const RESERVED_SLOTS: usize = 8;
+/// Maximum number of bytes retained of a query's text and of its error.
+const MAX_RETAINED_TEXT_BYTES: usize = 4_096;
 
-/// All queries of this node that are under way, and the last that ended.
-pub(crate) struct Running {
+/// The running and recently finished queries of this node.
+pub(crate) struct QueryRegistry {
     limit: usize,
     limit_per_token: usize,
     metrics: Metrics,
-    state: Mutex<State>,
+    state: Mutex<RegistryState>,
 }
 
 #[derive(Default)]
-struct State {
+struct RegistryState {
     last_id: u64,
-    running: BTreeMap<u64, Entry>,
-    ended: VecDeque<Seen>,
+    running: BTreeMap<u64, RunningQuery>,
+    finished: VecDeque<QueryInfo>,
 }
 
-/// A query that wants to be let in.
-pub(crate) struct Asked<'a> {
+/// A query that requests admission.
+pub(crate) struct AdmissionRequest<'a> {
     pub database: &'a str,
     pub sql: &'a str,
-    /// By which token it comes.
+    /// The client's token.
     pub access: &'a Access,
     pub started: Timestamp,
     pub timeout: Duration,
-    /// Whether it [helps](crate::command::is_remedy) when there are too many.
-    pub is_remedy: bool,
+    /// Whether the statement may use the [`RESERVED_SLOTS`].
+    pub is_query_management: bool,
 }
 
-struct Entry {
+struct RunningQuery {
     access: Access,
     database: String,
     sql: String,
     started: Timestamp,
-    clock: Instant,
-    figures: Arc<Figures>,
-    stop: Arc<Stop>,
+    admitted_at: Instant,
+    stats: Arc<QueryStats>,
+    cancellation: Arc<QueryCancellation>,
     kill: watch::Sender<bool>,
 }
 
-/// One line of `system.queries`.
+/// One row of `system.queries`.
 #[derive(Clone, Serialize, Deserialize)]
-pub(crate) struct Seen {
+pub(crate) struct QueryInfo {
     pub id: u64,
     pub database: String,
     pub sql: String,
@@ -76,26 +77,26 @@ pub(crate) struct Seen {
     pub rows_scanned: u64,
     pub shards: u64,
     pub error: Option<String>,
-    /// The name of the token that asked; nobody's in what an older program tells.
+    /// Name of the client's token. Not sent by older versions.
     #[serde(default)]
     pub token: Option<String>,
-    /// When that token was made; an older program does not tell.
+    /// Creation time of that token. Not sent by older versions.
     #[serde(default)]
     pub token_created: Option<Timestamp>,
 }
 
-impl Entry {
-    fn seen(&self, id: u64, state: &'static str, error: Option<String>) -> Seen {
-        Seen {
+impl RunningQuery {
+    fn to_info(&self, id: u64, state: &'static str, error: Option<String>) -> QueryInfo {
+        QueryInfo {
             id,
             database: self.database.clone(),
             sql: self.sql.clone(),
             state: state.into(),
             started: self.started,
-            elapsed: self.clock.elapsed(),
-            rows: self.figures.rows_answered.load(Ordering::Relaxed),
-            rows_scanned: self.figures.rows_scanned.load(Ordering::Relaxed),
-            shards: self.figures.shards.load(Ordering::Relaxed),
+            elapsed: self.admitted_at.elapsed(),
+            rows: self.stats.rows_returned.load(Ordering::Relaxed),
+            rows_scanned: self.stats.rows_scanned.load(Ordering::Relaxed),
+            shards: self.stats.shards.load(Ordering::Relaxed),
             error,
             token: Some(self.access.name().to_owned()),
             token_created: self.access.created(),
@@ -103,102 +104,106 @@ impl Entry {
     }
 }
 
-impl Seen {
-    /// Whether this token asked, and not one that had its name before.
-    pub(crate) fn is_of(&self, access: &Access) -> bool {
+impl QueryInfo {
+    /// Returns whether the query was issued with this token, and not with an earlier token of the
+    /// same name.
+    pub(crate) fn was_issued_by(&self, access: &Access) -> bool {
         self.token.as_deref() == Some(access.name()) && self.token_created == access.created()
     }
 
-    /// The query as another token may see it: a statement can name what that may not.
-    pub(crate) fn without_words(self) -> Seen {
-        Seen { sql: String::new(), error: None, ..self }
+    /// Removes the SQL text and the error, which may name objects that another token is not allowed
+    /// to see.
+    pub(crate) fn redacted(self) -> QueryInfo {
+        QueryInfo { sql: String::new(), error: None, ..self }
     }
 }
 
-impl Running {
-    pub(crate) fn new(after: u64, limit: usize, limit_per_token: usize, metrics: Metrics) -> Arc<Running> {
-        let state = State { last_id: after, ..State::default() };
-        Arc::new(Running { limit, limit_per_token, metrics, state: Mutex::new(state) })
+impl QueryRegistry {
+    pub(crate) fn new(last_id: u64, limit: usize, limit_per_token: usize, metrics: Metrics) -> Arc<QueryRegistry> {
+        let state = RegistryState { last_id: last_id, ..RegistryState::default() };
+        Arc::new(QueryRegistry { limit, limit_per_token, metrics, state: Mutex::new(state) })
     }
 
-    /// Lets a query in, or says that there are too many; those without a token are bounded together only.
-    pub(crate) fn admit(self: &Arc<Running>, asked: Asked<'_>) -> Result<Ticket> {
-        let token = asked.access.name();
-        let more = if asked.is_remedy { REMEDIES } else { 0 };
+    /// Admits a query, or fails if a concurrency limit is reached. Queries without a token are only
+    /// subject to the global limit.
+    pub(crate) fn admit(self: &Arc<QueryRegistry>, request: AdmissionRequest<'_>) -> Result<QueryPermit> {
+        let token = request.access.name();
+        let extra_slots = if request.is_query_management { RESERVED_SLOTS } else { 0 };
         let mut state = self.state.lock();
-        if state.running.len() >= self.limit.saturating_add(more) {
-            return Err(Error::TooMany { limit: self.limit });
+        if state.running.len() >= self.limit.saturating_add(extra_slots) {
+            return Err(Error::TooManyQueries { limit: self.limit });
         }
-        let of_token = || state.running.values().filter(|entry| entry.access.name() == token).count();
-        if !token.is_empty() && of_token() >= self.limit_per_token.saturating_add(more) {
-            return Err(Error::TooManyOfToken { token: token.to_owned(), limit: self.limit_per_token });
+        let token_query_count = || state.running.values().filter(|entry| entry.access.name() == token).count();
+        if !token.is_empty() && token_query_count() >= self.limit_per_token.saturating_add(extra_slots) {
+            return Err(Error::TooManyQueriesForToken { token: token.to_owned(), limit: self.limit_per_token });
         }
         state.last_id += 1;
         let id = state.last_id;
-        let figures = Arc::new(Figures::default());
+        let stats = Arc::new(QueryStats::default());
         let (kill, killed) = watch::channel(false);
-        let stop = Stop::after(id, asked.timeout);
-        let entry = Entry {
-            access: asked.access.clone(),
-            database: asked.database.to_owned(),
-            sql: cut(asked.sql),
-            started: asked.started,
-            clock: Instant::now(),
-            figures: figures.clone(),
-            stop: stop.clone(),
+        let cancellation = QueryCancellation::timeout(id, request.timeout);
+        let entry = RunningQuery {
+            access: request.access.clone(),
+            database: request.database.to_owned(),
+            sql: truncate(request.sql),
+            started: request.started,
+            admitted_at: Instant::now(),
+            stats: stats.clone(),
+            cancellation: cancellation.clone(),
             kill,
         };
         state.running.insert(id, entry);
         self.metrics.running.inc();
-        Ok(Ticket { id, figures, stop, killed, running: self.clone(), outcome: None })
+        Ok(QueryPermit { id, stats, cancellation, killed, registry: self.clone(), outcome: None })
     }
 
-    /// Tells a running query to end.
+    /// Signals a running query to stop.
     pub(crate) fn kill(&self, id: u64) -> Result<()> {
         match self.state.lock().running.get(&id) {
             Some(entry) => {
-                entry.stop.kill();
+                entry.cancellation.kill();
                 entry.kill.send_replace(true);
                 Ok(())
             }
-            None => Err(Error::NoQuery { id }),
+            None => Err(Error::QueryNotFound { id }),
         }
     }
 
-    /// The last that ended, then those under way.
-    pub(crate) fn seen(&self) -> Vec<Seen> {
+    /// Lists the recently finished queries, followed by the running ones.
+    pub(crate) fn list(&self) -> Vec<QueryInfo> {
         let state = self.state.lock();
-        let running = state.running.iter().map(|(id, entry)| entry.seen(*id, "running", None));
-        state.ended.iter().cloned().chain(running).collect()
+        let running = state.running.iter().map(|(id, entry)| entry.to_info(*id, "running", None));
+        state.finished.iter().cloned().chain(running).collect()
     }
 }
 
-fn cut(text: &str) -> String {
-    text[..text.floor_char_boundary(SHOWN_BYTES)].to_owned()
+fn truncate(text: &str) -> String {
+    text[..text.floor_char_boundary(MAX_RETAINED_TEXT_BYTES)].to_owned()
 }
 
-/// A query's place among the running ones; given back when dropped.
-pub(crate) struct Ticket {
+/// A query's slot in the registry, released on drop.
+pub(crate) struct QueryPermit {
     pub id: u64,
-    pub figures: Arc<Figures>,
-    pub stop: Arc<Stop>,
+    pub stats: Arc<QueryStats>,
+    pub cancellation: Arc<QueryCancellation>,
     pub killed: watch::Receiver<bool>,
-    running: Arc<Running>,
-    /// The state that it is in from now on, and its error.
+    registry: Arc<QueryRegistry>,
+    /// The query's final state and error.
     outcome: Option<(&'static str, Option<String>)>,
 }
 
-impl Ticket {
-    /// Notes how it ended; a ticket dropped without is one whose asker went away.
-    pub(crate) fn ended(mut self, outcome: Result<(), &Error>) {
+impl QueryPermit {
+    /// Records the query's outcome. A permit that is dropped without one counts as abandoned by its
+    /// client.
+    pub(crate) fn finish(mut self, outcome: Result<(), &Error>) {
         self.outcome = Some(match outcome {
             Ok(()) => ("done", None),
             Err(Error::Abandoned) => return,
-            Err(e) => (if matches!(e, Error::Killed { .. }) { "killed" } else { "failed" }, Some(cut(&e.to_string()))),
+            Err(e) => (if matches!(e, Error::Killed { .. }) { "killed" } else { "failed" }, Some(truncate(&e.to_string()))),
         });
     }
 
-    /// Waits until somebody kills the query.
+    /// Waits until the query is killed.
     pub(crate) async fn wait_killed(&mut self) {
         if self.killed.wait_for(|killed| *killed).await.is_err() {
             std::future::pending::<()>().await;
@@ -206,31 +211,31 @@ impl Ticket {
     }
 }
 
-impl Drop for Ticket {
+impl Drop for QueryPermit {
     fn drop(&mut self) {
-        let mut state = self.running.state.lock();
+        let mut state = self.registry.state.lock();
         let Some(entry) = state.running.remove(&self.id) else { return };
-        entry.stop.abandon();
+        entry.cancellation.abandon();
         let was_killed = *entry.kill.borrow();
-        let (end, error) = match self.outcome.take() {
+        let (final_state, error) = match self.outcome.take() {
             Some(outcome) => outcome,
-            // Its asker was told so before it had ended.
-            None if was_killed => ("killed", Some(entry.stop.killed().to_string())),
+            // The client was notified of the kill before the query itself ended.
+            None if was_killed => ("killed", Some(entry.cancellation.killed_error().to_string())),
             None => ("abandoned", None),
         };
-        let seen = entry.seen(self.id, end, error);
-        let metrics = &self.running.metrics;
+        let info = entry.to_info(self.id, final_state, error);
+        let metrics = &self.registry.metrics;
         metrics.running.dec();
-        metrics.duration.observe(seen.elapsed.as_secs_f64());
-        metrics.rows_scanned.inc_by(seen.rows_scanned);
-        metrics.rows_answered.inc_by(seen.rows);
-        if seen.error.is_some() {
+        metrics.duration.observe(info.elapsed.as_secs_f64());
+        metrics.rows_scanned.inc_by(info.rows_scanned);
+        metrics.rows_returned.inc_by(info.rows);
+        if info.error.is_some() {
             metrics.failed.inc();
         }
-        if state.ended.len() == REMEMBERED {
-            state.ended.pop_front();
+        if state.finished.len() == HISTORY_LEN {
+            state.finished.pop_front();
         }
-        state.ended.push_back(seen);
+        state.finished.push_back(info);
     }
 }
 
@@ -239,21 +244,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_query_that_notices_that_its_asker_has_left_is_abandoned_and_has_not_failed() {
-        let running = Running::new(0, 1, 1, Metrics::default());
-        let asked = Asked {
+    fn client_disconnect_counts_as_abandoned_not_failed() {
+        let registry = QueryRegistry::new(0, 1, 1, Metrics::default());
+        let request = AdmissionRequest {
             database: "d",
             sql: "SELECT 1",
             access: &Access::Everything,
             started: Timestamp(0),
             timeout: Duration::from_secs(3_600),
-            is_remedy: false,
+            is_query_management: false,
         };
-        let ticket = running.admit(asked).unwrap();
-        ticket.stop.abandon();
-        let noticed = Error::from(ticket.stop.check().unwrap_err().inside());
-        ticket.ended(Err(&noticed));
-        let seen = running.seen().remove(0);
-        assert_eq!((&*seen.state, seen.error, running.metrics.failed.get()), ("abandoned", None, 0));
+        let permit = registry.admit(request).unwrap();
+        permit.cancellation.abandon();
+        let error = Error::from(permit.cancellation.check().unwrap_err().into_datafusion());
+        permit.finish(Err(&error));
+        let info = registry.list().remove(0);
+        assert_eq!((&*info.state, info.error, registry.metrics.failed.get()), ("abandoned", None, 0));
     }
 }

@@ -1,8 +1,10 @@
-//! What the scans of one query share: one read point per shard, one catalog, one set of figures (docs/rules.md#9).
+//! State shared by all scans of one query: one read view per shard, one catalog and one set of
+//! statistics (docs/rules.md#9).
 //!
-//! A shard's view is taken when the first scan of the query asks for it and is the same for all others, so two scans of
-//! a table in one query agree; on another node that reads shards for the query, the same holds there. A shard that cannot
-//! be read is an error, never empty, unless the asker said `partial=allow`; then it is named in the answer.
+//! A shard's read view is acquired by the first scan that needs it and reused by all others, so two
+//! scans of a table in one query agree. The same holds on each remote node that reads shards for
+//! the query. An unreadable shard is an error and is never treated as empty, unless the client
+//! specified `partial=allow`; then the result reports it as missing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -11,7 +13,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use cluster::{Access, Cluster, ReadPoint, ShardMap, trace};
+use cluster::{Access, Cluster, LinearizableRead, ShardMap, trace};
 use datafusion::common::DataFusionError;
 use datafusion::execution::config::SessionConfig;
 use http::{HeaderValue, Response};
@@ -21,391 +23,410 @@ use model::{Catalog, Epoch, NodeId, ShardId, Timestamp};
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, SetOnce};
 
-use crate::distribute::head::Head;
+use crate::distribute::head::QueryHeaders;
 use crate::distribute::{Placement, calls};
-use crate::engine::{Consistency, DEFAULT_MAX_LAG, Partial, RunOptions, Shortcuts};
+use crate::engine::{Consistency, DEFAULT_MAX_LAG, Optimizations, PartialResults, RunOptions};
 use crate::error::Error;
-use crate::error::told::Told;
-use crate::running::Ticket;
-use crate::stop::Stop;
+use crate::error::told::WireError;
+use crate::running::QueryPermit;
+use crate::stop::QueryCancellation;
 
-/// Rows that the steps of a plan give at once, unless they are too wide for that ([`crate::wide_rows`]).
+/// Default batch size in rows. It is reduced for very wide rows (see `crate::batch_limits`).
 pub(crate) const BATCH_ROWS: usize = 8_192;
 
-/// Counted while a query runs, read by its answer, `system.queries` and the metrics.
+/// Counters of a running query. They are read by its result stream, `system.queries` and the
+/// metrics.
 #[derive(Debug, Default)]
-pub(crate) struct Figures {
+pub(crate) struct QueryStats {
     pub rows_scanned: AtomicU64,
-    pub rows_answered: AtomicU64,
+    pub rows_returned: AtomicU64,
     pub shards: AtomicU64,
 }
 
-impl Figures {
-    pub(crate) fn scanned(&self, rows: usize) {
+impl QueryStats {
+    pub(crate) fn add_rows_scanned(&self, rows: usize) {
         self.rows_scanned.fetch_add(rows as u64, Ordering::Relaxed);
     }
 }
 
-/// What a query is run with.
-pub(crate) struct Setting {
+/// Per-attempt parameters of a [`QueryContext`].
+pub(crate) struct ContextParams {
     pub database: Arc<str>,
-    /// The run's name among all of the cluster.
-    pub run: Arc<str>,
-    /// The time that `now()` gives.
+    /// Identifies the attempt across the cluster.
+    pub attempt_id: Arc<str>,
+    /// Value of `now()`.
     pub now: Timestamp,
     pub placement: Placement,
-    /// The shards as they are when the run begins.
-    pub map: Arc<ShardMap>,
-    /// Rows that its steps give at once.
+    /// The shard map at the start of the attempt.
+    pub shard_map: Arc<ShardMap>,
+    /// Batch size in rows.
     pub batch_rows: usize,
 }
 
-/// What the order of a column saves a query.
+/// The way in which a query benefits from input that is ordered by a column.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum OrderUse {
-    /// To hold all groups.
-    Groups,
-    /// To sort all rows.
+pub(crate) enum OrderingUse {
+    /// An aggregate need not hold all groups in memory.
+    GroupBy,
+    /// A full sort is avoided.
     Sort,
 }
 
-/// One run of a query: its view of the world.
-pub(crate) struct Scope {
+/// The context of one attempt of a query.
+pub(crate) struct QueryContext {
     pub cluster: Arc<Cluster>,
-    /// The catalog that the query is planned against: what its asker may not see is not in it.
+    /// The catalog that the query is planned against. It contains only what the client may see.
     pub catalog: Arc<Catalog>,
-    /// The shards that the query is planned with.
-    pub map: Arc<ShardMap>,
-    /// The one database that the asker may see, if it is not all of them.
-    pub only: Option<Arc<str>>,
-    /// What the asker may see and do.
+    /// The shard map that the query is planned with.
+    pub shard_map: Arc<ShardMap>,
+    /// The only database that the client may see, if its token is restricted.
+    pub only_database: Option<Arc<str>>,
+    /// The client's permissions.
     pub access: Access,
-    /// The database of names that name none.
+    /// The database of unqualified table names.
     pub database: Arc<str>,
-    pub shortcuts: Shortcuts,
-    pub partial: Partial,
+    pub optimizations: Optimizations,
+    pub partial: PartialResults,
     pub consistency: Consistency,
-    /// How old stale rows may be.
+    /// Maximum staleness of a stale read.
     pub max_lag: Duration,
-    pub figures: Arc<Figures>,
-    /// When it must end.
-    pub stop: Arc<Stop>,
-    pub run: Arc<str>,
-    /// The trace that it belongs to: DataFusion's tasks, which ask other nodes, do not know it.
+    pub stats: Arc<QueryStats>,
+    /// Deadline and cancellation state.
+    pub cancellation: Arc<QueryCancellation>,
+    pub attempt_id: Arc<str>,
+    /// The query's `traceparent`. It is stored here because DataFusion's tasks, which send the
+    /// RPCs, do not inherit it.
     pub trace: Option<HeaderValue>,
     pub now: Timestamp,
-    /// Rows that its steps give at once.
+    /// Batch size in rows.
     pub batch_rows: usize,
-    /// Whether scans say in which order their rows come. Not where nothing needs it: for that order all days are read at once. Nor below
-    /// window functions: DataFusion turns those round that want the opposite order, and of some gives the values of the order that they then have.
+    /// Whether scans declare their output ordering.
+    ///
+    /// They do not if nothing needs it, because an ordered scan reads all days at once. Nor do they
+    /// below window functions: DataFusion reverses those that need the opposite order, and some of
+    /// them then return wrong values.
     pub declares_order: AtomicBool,
-    /// The columns by which it sorts or groups: a scan in the order of one merges more files for it.
-    pub orders_used: Mutex<BTreeMap<String, OrderUse>>,
-    /// Why a node has not taken its part of the plan.
-    pub plan_refused: SetOnce<Told>,
-    /// Which node reads which shard.
+    /// The columns that the query sorts or groups by. A scan in the order of such a column may
+    /// merge more files at once.
+    pub ordering_uses: Mutex<BTreeMap<String, OrderingUse>>,
+    /// The error with which a node rejected its stage of the plan.
+    pub plan_rejection: SetOnce<WireError>,
+    /// The node that reads each shard.
     placement: ArcSwap<Placement>,
-    /// Whether another node coordinates it.
-    visiting: bool,
-    /// For how many it works here: the query that it belongs to, or the requests of others.
-    guests: AtomicUsize,
-    points: Mutex<BTreeMap<ShardId, Arc<OnceCell<ReadPoint>>>>,
-    visits: Mutex<BTreeMap<NodeId, Arc<OnceCell<Response<Incoming>>>>>,
-    touched: Mutex<BTreeSet<ShardId>>,
-    missing: Mutex<Missing>,
-    /// The greatest age of what was read, in milliseconds and one more; 0: nothing stale was read.
+    /// Whether another node coordinates the query.
+    is_remote: bool,
+    /// Number of users of this context: the local query itself, or the peer requests in progress.
+    users: AtomicUsize,
+    shard_reads: Mutex<BTreeMap<ShardId, Arc<OnceCell<LinearizableRead>>>>,
+    remote_pins: Mutex<BTreeMap<NodeId, Arc<OnceCell<Response<Incoming>>>>>,
+    shards_read: Mutex<BTreeSet<ShardId>>,
+    missing: Mutex<MissingShards>,
+    /// Maximum staleness of the data read, in milliseconds, plus one. 0 means that no stale read
+    /// has happened.
     lag: AtomicU64,
-    /// Other nodes that read something and have not told yet how old it is.
-    lags_awaited: AtomicUsize,
+    /// Number of remote reads that have not reported their staleness yet.
+    pending_lag_reports: AtomicUsize,
 }
 
-/// The shards that an answer lacks.
+/// The shards that are missing from a result.
 #[derive(Default)]
-struct Missing {
+struct MissingShards {
     shards: BTreeSet<ShardId>,
-    /// They were named already: there can be no more.
-    told: bool,
+    /// Whether the list has been sent to the client, after which it cannot grow.
+    reported: bool,
 }
 
-/// How old an answer is.
+/// The staleness of a result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lag {
-    /// The age of the oldest thing that was read.
+    /// The age of the oldest data that was read.
     Known(Duration),
-    /// Another node has not told yet.
+    /// A remote node has not reported its staleness yet.
     Unknown,
 }
 
-impl Scope {
-    /// Of a query that this node coordinates.
-    pub(crate) fn new(cluster: Arc<Cluster>, setting: Setting, options: &RunOptions, ticket: &Ticket) -> Scope {
-        let only = options.access.only_database().cloned();
+impl QueryContext {
+    /// Creates the context of a query that this node coordinates.
+    pub(crate) fn new(cluster: Arc<Cluster>, params: ContextParams, options: &RunOptions, permit: &QueryPermit) -> QueryContext {
+        let only_database = options.access.only_database().cloned();
         let mut catalog = cluster.catalog();
-        if let Some(only) = &only {
-            let databases = catalog.database(only).map(|database| (only.clone(), database.clone())).into_iter().collect();
+        if let Some(only_database) = &only_database {
+            let databases = catalog.database(only_database).map(|database| (only_database.clone(), database.clone())).into_iter().collect();
             catalog =
                 Arc::new(Catalog { databases, version: catalog.version, next_table: catalog.next_table, index: TableIndex::default() });
         }
-        Scope {
+        QueryContext {
             cluster,
             catalog,
-            map: setting.map,
-            only,
+            shard_map: params.shard_map,
+            only_database,
             access: options.access.clone(),
-            database: setting.database,
-            shortcuts: options.shortcuts,
+            database: params.database,
+            optimizations: options.optimizations,
             partial: options.partial,
             consistency: options.consistency,
             max_lag: options.max_lag.unwrap_or(DEFAULT_MAX_LAG),
-            figures: ticket.figures.clone(),
-            stop: ticket.stop.clone(),
-            run: setting.run,
+            stats: permit.stats.clone(),
+            cancellation: permit.cancellation.clone(),
+            attempt_id: params.attempt_id,
             trace: trace::current(),
-            now: setting.now,
-            batch_rows: setting.batch_rows,
+            now: params.now,
+            batch_rows: params.batch_rows,
             declares_order: AtomicBool::new(true),
-            orders_used: Mutex::default(),
-            placement: ArcSwap::from_pointee(setting.placement),
-            visiting: false,
-            guests: AtomicUsize::new(1),
-            plan_refused: SetOnce::new(),
-            points: Mutex::default(),
-            visits: Mutex::default(),
-            touched: Mutex::default(),
+            ordering_uses: Mutex::default(),
+            placement: ArcSwap::from_pointee(params.placement),
+            is_remote: false,
+            users: AtomicUsize::new(1),
+            plan_rejection: SetOnce::new(),
+            shard_reads: Mutex::default(),
+            remote_pins: Mutex::default(),
+            shards_read: Mutex::default(),
             missing: Mutex::default(),
             lag: AtomicU64::new(0),
-            lags_awaited: AtomicUsize::new(0),
+            pending_lag_reports: AtomicUsize::new(0),
         }
     }
 
-    /// Of a query that another node coordinates: what it reads here is named in its plans.
-    pub(crate) fn visiting(cluster: Arc<Cluster>, head: &Head) -> Scope {
-        Scope {
+    /// Creates the context of a query that another node coordinates. Its plans name the shards to
+    /// read here.
+    pub(crate) fn new_remote(cluster: Arc<Cluster>, query_headers: &QueryHeaders) -> QueryContext {
+        QueryContext {
             catalog: cluster.catalog(),
-            map: cluster.shard_map(),
-            only: None,
+            shard_map: cluster.shard_map(),
+            only_database: None,
             access: Access::Everything,
-            database: head.database.clone(),
-            shortcuts: head.shortcuts,
-            partial: Partial::Refuse,
-            consistency: head.consistency,
-            max_lag: head.max_lag,
-            figures: Arc::default(),
-            stop: Stop::after(0, head.left),
-            run: head.run.clone(),
-            trace: head.trace.clone(),
-            now: head.now,
-            batch_rows: head.batch_rows,
+            database: query_headers.database.clone(),
+            optimizations: query_headers.optimizations,
+            partial: PartialResults::Reject,
+            consistency: query_headers.consistency,
+            max_lag: query_headers.max_lag,
+            stats: Arc::default(),
+            cancellation: QueryCancellation::timeout(0, query_headers.time_remaining),
+            attempt_id: query_headers.attempt_id.clone(),
+            trace: query_headers.trace.clone(),
+            now: query_headers.now,
+            batch_rows: query_headers.batch_rows,
             declares_order: AtomicBool::new(true),
-            orders_used: Mutex::default(),
-            placement: ArcSwap::from_pointee(Placement::nowhere(cluster.node_id())),
+            ordering_uses: Mutex::default(),
+            placement: ArcSwap::from_pointee(Placement::empty(cluster.node_id())),
             cluster,
-            visiting: true,
-            guests: AtomicUsize::new(0),
-            plan_refused: SetOnce::new(),
-            points: Mutex::default(),
-            visits: Mutex::default(),
-            touched: Mutex::default(),
+            is_remote: true,
+            users: AtomicUsize::new(0),
+            plan_rejection: SetOnce::new(),
+            shard_reads: Mutex::default(),
+            remote_pins: Mutex::default(),
+            shards_read: Mutex::default(),
             missing: Mutex::default(),
             lag: AtomicU64::new(0),
-            lags_awaited: AtomicUsize::new(0),
+            pending_lag_reports: AtomicUsize::new(0),
         }
     }
 
-    /// Which node reads which shard, as far as that is known.
+    /// Returns the current placement of shards on nodes.
     pub(crate) fn placement(&self) -> Arc<Placement> {
         self.placement.load_full()
     }
 
-    /// Asks around for shards whose node is not known.
-    pub(crate) async fn find(&self, shards: &BTreeSet<ShardId>) {
-        if let Some(found) = self.placement().find(&self.cluster, shards).await {
-            self.placement.store(Arc::new(found));
+    /// Looks up the leaders of those `shards` whose node is unknown.
+    pub(crate) async fn resolve_placement(&self, shards: &BTreeSet<ShardId>) {
+        if let Some(placement) = self.placement().resolve_missing(&self.cluster, shards).await {
+            self.placement.store(Arc::new(placement));
         }
     }
 
-    /// Whether the asker may see what belongs to a database.
-    pub(crate) fn sees(&self, database: &str) -> bool {
-        self.only.as_deref().is_none_or(|only| only == database)
+    /// Returns whether the client may see `database`.
+    pub(crate) fn can_see(&self, database: &str) -> bool {
+        self.only_database.as_deref().is_none_or(|only_database| only_database == database)
     }
 
-    /// Has plans run in it.
-    pub(crate) fn put_into(self: &Arc<Scope>, config: &mut SessionConfig) {
+    /// Attaches this context to a session configuration.
+    pub(crate) fn attach_to(self: &Arc<QueryContext>, config: &mut SessionConfig) {
         config.set_extension(self.clone());
         if self.batch_rows != BATCH_ROWS {
             *config = config.clone().with_batch_size(self.batch_rows);
         }
     }
 
-    /// The scope that a plan runs in.
-    pub(crate) fn of(config: &SessionConfig) -> Result<Arc<Scope>, DataFusionError> {
-        config.get_extension::<Scope>().ok_or_else(|| DataFusionError::Internal("a scan ran outside of a query".to_owned()))
+    /// Returns the context attached to a session configuration.
+    pub(crate) fn from_config(config: &SessionConfig) -> Result<Arc<QueryContext>, DataFusionError> {
+        config.get_extension::<QueryContext>().ok_or_else(|| DataFusionError::Internal("the session has no query context".to_owned()))
     }
 
-    /// Carries an error through DataFusion, and to the node that coordinates the query.
-    pub(crate) fn fail(&self, e: Error) -> DataFusionError {
-        match self.visiting {
-            true => DataFusionError::Execution(Told::of(&e).text()),
-            false => e.inside(),
+    /// Wraps an error so that it survives DataFusion and, on a remote node, the trip to the
+    /// coordinator.
+    pub(crate) fn wrap_error(&self, e: Error) -> DataFusionError {
+        match self.is_remote {
+            true => DataFusionError::Execution(WireError::from_error(&e).encode()),
+            false => e.into_datafusion(),
         }
     }
 
-    /// The versions of shards' ranges that the query is planned with.
-    pub(crate) fn versions(&self, shards: &[ShardId]) -> BTreeMap<ShardId, Epoch> {
-        shards.iter().filter_map(|&shard| Some((shard, self.map.range_of_shard(shard)?.version))).collect()
+    /// Returns the range versions of `shards` that the query is planned with.
+    pub(crate) fn range_versions(&self, shards: &[ShardId]) -> BTreeMap<ShardId, Epoch> {
+        shards.iter().filter_map(|&shard| Some((shard, self.shard_map.range_of_shard(shard)?.version))).collect()
     }
 
-    /// The query's read point of a shard of this node, if its range has the version that the scan was planned with: of another
-    /// range it would hold other rows than are asked for. `None` where it cannot be read and the asker is content with a part.
-    /// Nothing of it may be told before it is [confirmed](Scope::confirm).
-    pub(crate) async fn read_point(&self, shard: ShardId, version: Option<Epoch>) -> Result<Option<ReadPoint>, Error> {
-        let cell = self.points.lock().entry(shard).or_default().clone();
-        let point = cell.get_or_try_init(|| self.take_point(shard)).await;
-        let point = match point {
-            Ok(point) if version.is_some_and(|version| point.view.range_version() != version) => {
-                // That its range is another is something told of it, too: it may be the range from before another node led.
-                let confirmed = point.confirm().await.map_err(Error::from);
+    /// Returns the query's read view of a local shard, or `None` if the shard is unreadable and
+    /// partial results are allowed.
+    ///
+    /// Fails if the shard's range version differs from the planned `version`, because it would then
+    /// hold different rows. No data from the view may be returned before it is
+    /// [confirmed](QueryContext::confirm).
+    pub(crate) async fn shard_read(&self, shard: ShardId, version: Option<Epoch>) -> Result<Option<LinearizableRead>, Error> {
+        let cell = self.shard_reads.lock().entry(shard).or_default().clone();
+        let read = cell.get_or_try_init(|| self.acquire_read(shard)).await;
+        let read = match read {
+            Ok(read) if version.is_some_and(|version| read.view.range_version() != version) => {
+                // The range version is also read from the view and needs confirmation: it may
+                // predate a leader change.
+                let confirmed = read.confirm().await.map_err(Error::from);
                 confirmed.and(Err(cluster::Error::RangeChanged { shard }.into()))
             }
-            point => point,
+            read => read,
         };
-        self.or_leave_out(shard, point.cloned())
+        self.or_skip_shard(shard, read.cloned())
     }
 
-    /// Returns once it is known that a read point holds all that was acknowledged before the query came; `false`: its rows are left
-    /// out.
-    pub(crate) async fn confirm(&self, shard: ShardId, point: &ReadPoint) -> Result<bool, Error> {
-        self.or_leave_out(shard, point.confirm().await.map_err(Error::from)).map(|confirmed| confirmed.is_some())
+    /// Waits until `read` is confirmed to include every write acknowledged before the query
+    /// arrived. Returns `false` if the shard is skipped instead.
+    pub(crate) async fn confirm(&self, shard: ShardId, read: &LinearizableRead) -> Result<bool, Error> {
+        self.or_skip_shard(shard, read.confirm().await.map_err(Error::from)).map(|confirmed| confirmed.is_some())
     }
 
-    /// What was read of a shard; `None` where that failed and the asker is content without it.
-    fn or_leave_out<T>(&self, shard: ShardId, read: Result<T, Error>) -> Result<Option<T>, Error> {
+    /// Applies the partial-results policy to the outcome of a shard read. Returns `None` if the
+    /// shard is skipped.
+    fn or_skip_shard<T>(&self, shard: ShardId, read: Result<T, Error>) -> Result<Option<T>, Error> {
         match (read, self.partial) {
             (Err(e @ Error::Cluster(cluster::Error::RangeChanged { .. })), _) => Err(e),
             (Ok(read), _) => Ok(Some(read)),
-            (Err(e), Partial::Refuse) => Err(e),
-            (Err(e), Partial::Allow) => {
-                tracing::warn!(%shard, error = %e, "answering without a shard, as the query allows");
-                self.leave_out(shard)?;
+            (Err(e), PartialResults::Reject) => Err(e),
+            (Err(e), PartialResults::Allow) => {
+                tracing::warn!(%shard, error = %e, "skipping unreadable shard (partial=allow)");
+                self.skip_shard(shard)?;
                 Ok(None)
             }
         }
     }
 
-    async fn take_point(&self, shard: ShardId) -> Result<ReadPoint, Error> {
-        let point = match self.consistency {
-            Consistency::Linearizable => self.cluster.read_point(shard).await?,
+    async fn acquire_read(&self, shard: ShardId) -> Result<LinearizableRead, Error> {
+        let read = match self.consistency {
+            Consistency::Linearizable => self.cluster.linearizable_read(shard).await?,
             Consistency::Stale => {
                 let (view, age) = self.cluster.read_stale(shard)?;
                 let age = age.ok_or(cluster::Error::NoLeader { shard })?;
                 if age > self.max_lag {
-                    return Err(Error::too_old(shard, age, self.max_lag));
+                    return Err(Error::replica_too_stale(shard, age, self.max_lag));
                 }
-                self.aged(Some(age.as_millis() as u64));
-                ReadPoint::of(view)
+                self.record_lag(Some(age.as_millis() as u64));
+                LinearizableRead::from_confirmed(view)
             }
         };
-        self.touch(shard);
-        Ok(point)
+        self.record_shard_read(shard);
+        Ok(read)
     }
 
-    /// Has a node keep its read points until this run is over.
-    pub(crate) async fn visit(&self, node: NodeId) -> Result<(), Error> {
-        let cell = self.visits.lock().entry(node).or_default().clone();
-        cell.get_or_try_init(|| calls::visit(self, node)).await.map(|_| ())
+    /// Makes `node` keep its read views until this attempt ends.
+    pub(crate) async fn pin_remote(&self, node: NodeId) -> Result<(), Error> {
+        let cell = self.remote_pins.lock().entry(node).or_default().clone();
+        cell.get_or_try_init(|| calls::pin_context(self, node)).await.map(|_| ())
     }
 
-    /// The nodes that were [visited](Scope::visit).
-    pub(crate) fn visited(&self) -> Vec<NodeId> {
-        self.visits.lock().iter().filter(|(_, visit)| visit.initialized()).map(|(node, _)| *node).collect()
+    /// Returns the nodes that are [pinned](QueryContext::pin_remote).
+    pub(crate) fn pinned_nodes(&self) -> Vec<NodeId> {
+        self.remote_pins.lock().iter().filter(|(_, pin)| pin.initialized()).map(|(node, _)| *node).collect()
     }
 
-    /// Lets go of what was read, here and on other nodes; whoever holds the scope for longer holds little.
+    /// Releases the read views, both local and remote, so that a context that outlives its attempt
+    /// retains little.
     pub(crate) fn release(&self) {
-        self.points.lock().clear();
-        self.visits.lock().clear();
+        self.shard_reads.lock().clear();
+        self.remote_pins.lock().clear();
     }
 
-    /// A shard is read.
-    pub(crate) fn touch(&self, shard: ShardId) {
-        let mut touched = self.touched.lock();
-        touched.insert(shard);
-        self.figures.shards.store(touched.len() as u64, Ordering::Relaxed);
+    /// Records that `shard` is read.
+    pub(crate) fn record_shard_read(&self, shard: ShardId) {
+        let mut shards_read = self.shards_read.lock();
+        shards_read.insert(shard);
+        self.stats.shards.store(shards_read.len() as u64, Ordering::Relaxed);
     }
 
-    /// The shards that were read.
-    pub(crate) fn touched(&self) -> Vec<ShardId> {
-        self.touched.lock().iter().copied().collect()
+    /// Returns the shards that were read.
+    pub(crate) fn shards_read(&self) -> Vec<ShardId> {
+        self.shards_read.lock().iter().copied().collect()
     }
 
-    /// The answer lacks a shard. An error if it has begun and does not say so.
-    pub(crate) fn leave_out(&self, shard: ShardId) -> Result<(), Error> {
+    /// Records that `shard` is missing from the result. Fails if the response headers were already
+    /// sent without it.
+    pub(crate) fn skip_shard(&self, shard: ShardId) -> Result<(), Error> {
         let mut missing = self.missing.lock();
-        if missing.told && !missing.shards.contains(&shard) {
+        if missing.reported && !missing.shards.contains(&shard) {
             return Err(cluster::Error::NoLeader { shard }.into());
         }
         missing.shards.insert(shard);
         Ok(())
     }
 
-    /// Shards that were left out.
-    pub(crate) fn missing(&self) -> Vec<ShardId> {
+    /// Returns the shards that were skipped.
+    pub(crate) fn missing_shards(&self) -> Vec<ShardId> {
         self.missing.lock().shards.iter().copied().collect()
     }
 
-    /// The same, for an answer that begins now: from here on no other shard may be missing.
-    pub(crate) fn tell_missing(&self) -> Vec<ShardId> {
-        self.missing.lock().told = true;
-        self.missing()
+    /// Returns the skipped shards for the response headers. No further shard can be skipped
+    /// afterwards.
+    pub(crate) fn finalize_missing_shards(&self) -> Vec<ShardId> {
+        self.missing.lock().reported = true;
+        self.missing_shards()
     }
 
-    /// Something of this age was read.
-    pub(crate) fn aged(&self, lag_ms: Option<u64>) {
+    /// Records the staleness of a read, in milliseconds.
+    pub(crate) fn record_lag(&self, lag_ms: Option<u64>) {
         if let Some(lag_ms) = lag_ms {
             self.lag.fetch_max(lag_ms.saturating_add(1), Ordering::Relaxed);
         }
     }
 
-    /// How old the oldest thing is that was read, where that was asked for.
+    /// Returns the maximum staleness so far in milliseconds, or `None` unless the query uses stale
+    /// reads.
     pub(crate) fn lag_ms(&self) -> Option<u64> {
         (self.consistency == Consistency::Stale).then(|| self.lag.load(Ordering::Relaxed).saturating_sub(1))
     }
 
-    /// The same, as the answer says it.
+    /// Returns the staleness as it is reported to the client.
     pub(crate) fn lag(&self) -> Option<Lag> {
         let lag = self.lag_ms()?;
-        Some(match self.lags_awaited.load(Ordering::Relaxed) {
+        Some(match self.pending_lag_reports.load(Ordering::Relaxed) {
             0 => Lag::Known(Duration::from_millis(lag)),
             _ => Lag::Unknown,
         })
     }
 
-    /// Another node reads something, whose age it tells at its end.
-    pub(crate) fn await_lag(&self) {
-        self.lags_awaited.fetch_add(1, Ordering::Relaxed);
+    /// Registers a remote read that reports its staleness when it ends.
+    pub(crate) fn expect_remote_lag(&self) {
+        self.pending_lag_reports.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// It told.
-    pub(crate) fn lag_told(&self, lag_ms: Option<u64>) {
-        self.aged(lag_ms);
-        self.lags_awaited.fetch_sub(1, Ordering::Relaxed);
+    /// Records the staleness of a read that was registered with
+    /// [`QueryContext::expect_remote_lag`].
+    pub(crate) fn record_remote_lag(&self, lag_ms: Option<u64>) {
+        self.record_lag(lag_ms);
+        self.pending_lag_reports.fetch_sub(1, Ordering::Relaxed);
     }
 
-    /// Another request wants it to work here.
-    pub(crate) fn come(&self) {
-        self.guests.fetch_add(1, Ordering::Relaxed);
+    /// Registers a peer request that uses this context.
+    pub(crate) fn add_user(&self) {
+        self.users.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// A request does not any more; whether it was the last.
-    pub(crate) fn leave(&self) -> bool {
-        self.guests.fetch_sub(1, Ordering::Relaxed) == 1
+    /// Unregisters a peer request, and returns whether it was the last user.
+    pub(crate) fn remove_user(&self) -> bool {
+        self.users.fetch_sub(1, Ordering::Relaxed) == 1
     }
 }
 
-impl fmt::Debug for Scope {
+impl fmt::Debug for QueryContext {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Scope")
-            .field("run", &self.run)
+        f.debug_struct("QueryContext")
+            .field("attempt_id", &self.attempt_id)
             .field("database", &self.database)
             .field("catalog", &self.catalog.version)
             .finish_non_exhaustive()

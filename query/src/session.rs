@@ -1,6 +1,7 @@
-//! DataFusion's settings for our queries.
+//! DataFusion session configuration.
 //!
-//! Making a session registers some 300 functions and rules, so one is made per database and copied for each query.
+//! Building a session registers about 300 functions and rules, so one is built per database and
+//! cloned for each query.
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
@@ -22,104 +23,107 @@ use datafusion::physical_planner::{DefaultPhysicalPlanner, PhysicalPlanner};
 use model::Timestamp;
 use parking_lot::Mutex;
 
-use crate::catalog::{CATALOG, Catalogs};
-use crate::corrections::aggregates::kept_texts::as_plain_texts;
-use crate::corrections::conditions::may_fail::in_turn;
-use crate::corrections::false_keys::FalseKeys;
-use crate::corrections::table_functions::TableFunctions;
-use crate::corrections::times::dates::DatesWithHours;
-use crate::corrections::times::span_products::SpanProducts;
-use crate::engine::{Inner, QueryOptions, Shortcuts};
-use crate::functions::operators::{BoundOperators, matched};
-use crate::latest::Latest;
+use crate::catalog::{CATALOG, CatalogList};
+use crate::corrections::aggregates::kept_texts::cast_view_arguments;
+use crate::corrections::conditions::may_fail::short_circuit_predicates;
+use crate::corrections::false_keys::RemoveInvalidKeys;
+use crate::corrections::table_functions::TableFunctionPlanner;
+use crate::corrections::times::dates::DateArithmeticPlanner;
+use crate::corrections::times::span_products::IntervalArithmeticPlanner;
+use crate::engine::{EngineState, Optimizations, QueryOptions};
+use crate::functions::operators::{LimitOperators, limit_regex_operators};
+use crate::latest::LatestFunction;
 use crate::memory::spill;
-use crate::newest::NewestRows;
-use crate::scope::Scope;
-use crate::stop::{planning, stoppable, stoppable_frames};
-use crate::stretches::GroupByStretches;
-use crate::sweep::Sweeping;
-use crate::wide_rows::calls::afforded;
+use crate::newest::LastValuePushdown;
+use crate::scope::QueryContext;
+use crate::stop::{make_cancellable, planning, with_cancellable_window_aggregates};
+use crate::stretches::RunAggregation;
+use crate::sweep::TimeOrderedLimit;
+use crate::wide_rows::calls::insert_budget_checks;
 use crate::{corrections, functions};
 
-/// Sessions kept ready; a node with more databases makes them anew.
-const KEPT: usize = 64;
+/// Maximum number of cached sessions. A node with more databases rebuilds them.
+const MAX_CACHED_SESSIONS: usize = 64;
 
-/// Partitions that plans are made for at least, also on one core. For a single one DataFusion leaves out what brings the rows of several
-/// together above a scan of one shard, and each node of a cluster would answer for itself; and it fails to put window functions above
-/// a scan of several shards.
+/// Minimum target partition count, even on one core.
+///
+/// With a single partition, DataFusion omits the operators that combine partitions above a scan of
+/// one shard, so each node of a cluster would compute a separate result. It also fails to plan
+/// window functions above a scan of several shards.
 const MIN_PARTITIONS: usize = 2;
 
-/// Ready made sessions by database.
-pub(crate) struct Sessions {
+/// Prebuilt sessions, by database.
+pub(crate) struct SessionCache {
     env: Arc<RuntimeEnv>,
     partitions: usize,
     memory_bytes: usize,
-    bare: SessionConfig,
-    /// A session of which only the functions are used.
+    base_config: SessionConfig,
+    /// A session that serves only as a function registry.
     functions: OnceLock<SessionState>,
-    made: Mutex<HashMap<(Arc<str>, Shortcuts), SessionState>>,
+    cache: Mutex<HashMap<(Arc<str>, Optimizations), SessionState>>,
 }
 
-impl Sessions {
-    pub(crate) fn new(env: Arc<RuntimeEnv>, options: &QueryOptions) -> Sessions {
+impl SessionCache {
+    pub(crate) fn new(env: Arc<RuntimeEnv>, options: &QueryOptions) -> SessionCache {
         let (partitions, memory_bytes) = (options.threads.max(MIN_PARTITIONS), options.memory_bytes);
-        let mut bare = SessionConfig::new().with_target_partitions(partitions);
-        spill::configure(bare.options_mut(), memory_bytes);
-        Sessions { env, partitions, memory_bytes, bare, functions: OnceLock::new(), made: Mutex::default() }
+        let mut base_config = SessionConfig::new().with_target_partitions(partitions);
+        spill::configure(base_config.options_mut(), memory_bytes);
+        SessionCache { env, partitions, memory_bytes, base_config, functions: OnceLock::new(), cache: Mutex::default() }
     }
 
-    /// The memory of all queries.
+    /// Returns the memory pool shared by all queries.
     pub(crate) fn pool(&self) -> &dyn MemoryPool {
         self.env.memory_pool.as_ref()
     }
 
-    /// The session of one query.
-    pub(crate) fn session(&self, scope: &Arc<Scope>, engine: &Arc<Inner>, now: Timestamp) -> SessionState {
-        let mut state = self.base(&scope.database, scope.shortcuts);
-        scope.put_into(state.config_mut());
-        state.register_catalog_list(Arc::new(Catalogs { scope: scope.clone(), engine: engine.clone() }));
+    /// Returns the session for one query.
+    pub(crate) fn session(&self, query_ctx: &Arc<QueryContext>, engine: &Arc<EngineState>, now: Timestamp) -> SessionState {
+        let mut state = self.base_session(&query_ctx.database, query_ctx.optimizations);
+        query_ctx.attach_to(state.config_mut());
+        state.register_catalog_list(Arc::new(CatalogList { query_ctx: query_ctx.clone(), engine: engine.clone() }));
         state.execution_props_mut().query_execution_start_time = Some(DateTime::from_timestamp_nanos(now.0));
         state
     }
 
-    /// The session of a stage that another node has sent, with these settings.
-    pub(crate) fn of_stage(&self, config: SessionConfig) -> SessionState {
-        let mut state = self.base(&"".into(), Shortcuts::On);
+    /// Returns the session for a stage from another node, with the given configuration.
+    pub(crate) fn stage_session(&self, config: SessionConfig) -> SessionState {
+        let mut state = self.base_session(&"".into(), Optimizations::On);
         *state.config_mut() = config;
         spill::configure(state.config_mut().options_mut(), self.memory_bytes);
         state
     }
 
-    /// What a task that another node has sent is read and run with.
-    pub(crate) fn task_context(&self, scope: &Arc<Scope>) -> Arc<TaskContext> {
-        let mut config = self.bare.clone();
-        scope.put_into(&mut config);
-        let functions = self.functions.get_or_init(|| self.make("", Shortcuts::On));
+    /// Returns the context for decoding and running a task from another node.
+    pub(crate) fn task_context(&self, query_ctx: &Arc<QueryContext>) -> Arc<TaskContext> {
+        let mut config = self.base_config.clone();
+        query_ctx.attach_to(&mut config);
+        let functions = self.functions.get_or_init(|| self.build_session("", Optimizations::On));
         Arc::new(TaskContext::from(functions).with_session_config(config))
     }
 
-    /// What a plan that is made already needs to run: the scope and the bounds, but no functions.
-    pub(crate) fn bare_context(&self, scope: &Arc<Scope>) -> Arc<TaskContext> {
-        let config = self.bare.clone().with_extension(scope.clone());
+    /// Returns the context for running an existing plan. It has the query context and the limits,
+    /// but no function registry.
+    pub(crate) fn execution_context(&self, query_ctx: &Arc<QueryContext>) -> Arc<TaskContext> {
+        let config = self.base_config.clone().with_extension(query_ctx.clone());
         let (scalar, higher, aggregate, window) = Default::default();
         Arc::new(TaskContext::new(None, String::new(), config, scalar, higher, aggregate, window, self.env.clone()))
     }
 
-    fn base(&self, database: &Arc<str>, shortcuts: Shortcuts) -> SessionState {
-        let key = (database.clone(), shortcuts);
-        if let Some(made) = self.made.lock().get(&key) {
-            return made.clone();
+    fn base_session(&self, database: &Arc<str>, optimizations: Optimizations) -> SessionState {
+        let key = (database.clone(), optimizations);
+        if let Some(cached) = self.cache.lock().get(&key) {
+            return cached.clone();
         }
-        let state = self.make(database, shortcuts);
-        let mut made = self.made.lock();
-        if made.len() >= KEPT {
-            made.clear();
+        let state = self.build_session(database, optimizations);
+        let mut cache = self.cache.lock();
+        if cache.len() >= MAX_CACHED_SESSIONS {
+            cache.clear();
         }
-        made.insert(key, state.clone());
+        cache.insert(key, state.clone());
         state
     }
 
-    fn make(&self, database: &str, shortcuts: Shortcuts) -> SessionState {
+    fn build_session(&self, database: &str, optimizations: Optimizations) -> SessionState {
         let mut config = SessionConfig::new()
             .with_create_default_catalog_and_schema(false)
             .with_default_catalog_and_schema(CATALOG, database)
@@ -128,18 +132,20 @@ impl Sessions {
         let options = config.options_mut();
         options.sql_parser.enable_ident_normalization = false;
         options.sql_parser.collect_spans = true;
-        // Whoever takes the first rows of a derived table means its order.
+        // A query that takes the first rows of a derived table relies on that table's order.
         options.sql_parser.enable_subquery_sort_elimination = false;
-        // None is left when a plan is made (`subqueries`), and a step beside the plan could not be cut into stages.
+        // These are inlined before physical planning (`scalar_subqueries`), and a side plan could
+        // not be split into stages.
         options.optimizer.enable_physical_uncorrelated_scalar_subquery = false;
-        // `x IS TRUE` is never NULL to its planner and may be to its steps, which it takes for a mistake of its own.
+        // `x IS TRUE` is non-nullable in the logical plan but nullable in the physical one, which
+        // DataFusion reports as an internal error.
         options.execution.skip_physical_aggregate_schema_check = true;
-        // Of two windows, one above the other, it takes the rows that one of them needs.
+        // With two stacked windows, this rule only keeps the rows that one of them needs.
         options.optimizer.enable_window_limits = false;
-        // No scan has use for it, and once it is filled it cannot be read on another node.
+        // No scan uses this filter, and once populated it cannot be decoded on another node.
         options.optimizer.enable_join_dynamic_filter_pushdown = false;
         spill::configure(options, self.memory_bytes);
-        if shortcuts == Shortcuts::Off {
+        if optimizations == Optimizations::Off {
             options.optimizer.enable_dynamic_filter_pushdown = false;
             options.optimizer.enable_sort_pushdown = false;
             options.optimizer.enable_topk_aggregation = false;
@@ -148,43 +154,47 @@ impl Sessions {
         let mut state = SessionStateBuilder::new()
             .with_config(config)
             .with_runtime_env(self.env.clone())
-            .with_expr_planners(vec![Arc::new(DatesWithHours), Arc::new(SpanProducts), Arc::new(BoundOperators)])
-            .with_relation_planners(vec![Arc::new(FalseKeys), Arc::new(TableFunctions)])
+            .with_expr_planners(vec![Arc::new(DateArithmeticPlanner), Arc::new(IntervalArithmeticPlanner), Arc::new(LimitOperators)])
+            .with_relation_planners(vec![Arc::new(RemoveInvalidKeys), Arc::new(TableFunctionPlanner)])
             .with_default_features()
-            .with_query_planner(Arc::new(Planner))
+            .with_query_planner(Arc::new(AlluviumQueryPlanner))
             .with_analyzer_rules(planning::analyzer_rules(corrections::analyzer_rules()))
             .with_optimizer_rules(planning::optimizer_rules(corrections::optimizer_rules()))
-            .with_physical_optimizer_rules(planning::physical_rules(rules(shortcuts)))
+            .with_physical_optimizer_rules(planning::physical_rules(physical_optimizer_rules(optimizations)))
             .build();
         functions::register(&mut state);
-        state.register_udtf("latest", Arc::new(Latest));
+        state.register_udtf("latest", Arc::new(LatestFunction));
         state
     }
 }
 
-/// DataFusion's rules for plans, and ours among them.
-fn rules(shortcuts: Shortcuts) -> Vec<Arc<dyn PhysicalOptimizerRule + Send + Sync>> {
+/// Returns DataFusion's physical optimizer rules with alluvium's own inserted.
+fn physical_optimizer_rules(optimizations: Optimizations) -> Vec<Arc<dyn PhysicalOptimizerRule + Send + Sync>> {
     let mut rules = corrections::physical_rules();
-    if shortcuts == Shortcuts::On {
-        let place = rules.iter().position(|r| r.name() == "PushdownSort").expect("DataFusion has this rule");
-        rules.insert(place + 1, Arc::new(Sweeping));
-        rules.insert(place + 2, Arc::new(GroupByStretches));
-        // The first one stays the first; the others put steps between aggregates and scans.
-        rules.insert(1, Arc::new(NewestRows));
+    if optimizations == Optimizations::On {
+        let position = rules.iter().position(|r| r.name() == "PushdownSort").expect("DataFusion has this rule");
+        rules.insert(position + 1, Arc::new(TimeOrderedLimit));
+        rules.insert(position + 2, Arc::new(RunAggregation));
+        // The first rule must stay first. The later ones insert operators between aggregates and
+        // scans.
+        rules.insert(1, Arc::new(LastValuePushdown));
     }
     rules
 }
 
-/// DataFusion's planner, and what our plans have besides.
+/// DataFusion's default planner, with alluvium's rewrites before and after it.
 #[derive(Debug)]
-struct Planner;
+struct AlluviumQueryPlanner;
 
 #[async_trait]
-impl QueryPlanner for Planner {
+impl QueryPlanner for AlluviumQueryPlanner {
     async fn create_physical_plan(&self, logical: &LogicalPlan, session: &dyn Session) -> Result<Arc<dyn ExecutionPlan>> {
-        let stop = &Scope::of(session.config())?.stop;
-        let logical = stoppable_frames(as_plain_texts(afforded(matched(in_turn(logical)?)?)?)?, stop)?;
+        let cancellation = &QueryContext::from_config(session.config())?.cancellation;
+        let logical = with_cancellable_window_aggregates(
+            cast_view_arguments(insert_budget_checks(limit_regex_operators(short_circuit_predicates(logical)?)?)?)?,
+            cancellation,
+        )?;
         let plan = DefaultPhysicalPlanner::default().create_physical_plan(&logical, session).await?;
-        stoppable(plan, stop)
+        make_cancellable(plan, cancellation)
     }
 }

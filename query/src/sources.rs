@@ -1,62 +1,63 @@
-//! What other parts of the program know and SQL shows: settings, refused lines, nodes. Given as functions when the engine
-//! is made; called when a query reads the system table.
+//! Data that other crates provide for the system tables: settings, rejected lines and nodes. The
+//! callbacks are passed to the engine when it is created and are called when a query reads the
+//! table.
 
 use model::Timestamp;
 use serde::{Deserialize, Serialize};
 
-/// Where the rows of some system tables come from.
-pub struct Sources {
-    /// `system.settings`.
-    pub settings: Box<dyn Fn() -> Vec<Setting> + Send + Sync>,
-    /// This node's part of `system.refused_lines`, oldest first.
-    pub refused_lines: Box<dyn Fn() -> Vec<RefusedLine> + Send + Sync>,
-    /// This node, for `system.nodes`.
-    pub nodes: Box<dyn Fn() -> Vec<Node> + Send + Sync>,
+/// Callbacks that supply the rows of some system tables.
+pub struct SystemSources {
+    /// Returns the rows of `system.settings`.
+    pub settings: Box<dyn Fn() -> Vec<SettingRow> + Send + Sync>,
+    /// Returns this node's rows of `system.refused_lines`, oldest first.
+    pub rejected_lines: Box<dyn Fn() -> Vec<RejectedLineRow> + Send + Sync>,
+    /// Returns this node's row of `system.nodes`.
+    pub nodes: Box<dyn Fn() -> Vec<NodeRow> + Send + Sync>,
 }
 
-/// One line of `system.settings`.
+/// One row of `system.settings`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Setting {
-    /// Its key in `alluvium.toml`.
+pub struct SettingRow {
+    /// The key in `alluvium.toml`.
     pub name: String,
-    /// Its value; secrets are masked by whoever gives it.
+    /// The value. The provider must mask secrets.
     pub value: String,
-    /// `flag`, `environment`, `file` or `default`.
+    /// The source of the value: `flag`, `environment`, `file` or `default`.
     pub origin: String,
 }
 
-/// One line of `system.refused_lines`.
+/// One row of `system.refused_lines`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RefusedLine {
-    /// When it was refused.
+pub struct RejectedLineRow {
+    /// Time of the rejection.
     pub time: Timestamp,
-    /// The database that it was meant for.
+    /// Target database of the write.
     pub database: String,
-    /// Its number in the request's body.
+    /// Line number in the request body.
     pub line_number: u64,
-    /// The line, cut.
+    /// The line, truncated.
     pub original_line: String,
-    /// Why.
+    /// Reason for the rejection.
     pub error_message: String,
-    /// `X-Request-Id` of its request's answer.
+    /// `X-Request-Id` of the response.
     pub request_id: String,
 }
 
-/// One line of `system.nodes`.
+/// One row of `system.nodes`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Node {
-    /// Its name.
+pub struct NodeRow {
+    /// The node's name.
     pub node_id: String,
-    /// Comma separated.
+    /// The node's roles, comma-separated.
     pub roles: String,
-    /// Where it speaks HTTP.
+    /// Address of the HTTP port.
     pub http: String,
-    /// Where it speaks to other nodes, if it does.
+    /// Address of the peer port, if the node has one.
     pub rpc: Option<String>,
-    /// The program's version.
+    /// Version of the binary.
     pub version: String,
-    /// `ready`, `draining`, `down`.
+    /// `ready`, `draining` or `down`.
     pub state: String,
-    /// When it started, where that is known.
+    /// Start time, if known.
     pub started: Option<Timestamp>,
 }

@@ -1,9 +1,11 @@
-//! `ORDER BY time DESC LIMIT n` and `max(time)` without reading all history.
+//! Optimizer rule that evaluates `ORDER BY time DESC LIMIT n` and `max(time)` without scanning all
+//! history.
 //!
-//! DataFusion's TopK tells the scans below it, through a filter that changes while it runs, which times can still be
-//! among its rows. [`Sweeping`] finds scans whose reader does not care about their order and has them read time span by
-//! time span from the wanted end ([`storage::scan::Sweep`]); before each span [`Wanted`] asks the filter whether anything of it can
-//! still count. Time prunes below the merge, nothing else does (docs/rules.md#1). A filter that is not understood
+//! DataFusion's TopK passes a dynamic filter to the scans below it, which describes the timestamps
+//! that can still enter its result. [`TimeOrderedLimit`] finds scans whose consumer does not depend
+//! on their order and makes them read one time range after the other, starting from the relevant
+//! end (`ScanDirection`). Before each range, [`DynamicTimeFilter`] checks whether any of it can
+//! still match. Only the time may prune below the merge (docs/rules.md#1). An unrecognized filter
 //! prunes nothing.
 
 use std::ops::RangeInclusive;
@@ -26,29 +28,30 @@ use datafusion::physical_plan::projection::ProjectionExec;
 use datafusion::physical_plan::repartition::RepartitionExec;
 use datafusion::physical_plan::sorts::sort::SortExec;
 use datafusion::physical_plan::{ChildrenPropertiesMode, ExecutionPlan, Partitioning, ReplaceChildrenOptions};
-use storage::scan::Sweep;
+use storage::scan::ScanDirection;
 
 use crate::shard_scan::ShardScanExec;
 
-/// The optimizer rule. It must run before DataFusion links changing filters to the scans, which a change of the plan would cut.
+/// The optimizer rule. It must run before DataFusion pushes dynamic filters down to the scans,
+/// because rewriting the plan would break those links.
 #[derive(Debug)]
-pub(crate) struct Sweeping;
+pub(crate) struct TimeOrderedLimit;
 
-impl PhysicalOptimizerRule for Sweeping {
+impl PhysicalOptimizerRule for TimeOrderedLimit {
     fn optimize(&self, plan: Arc<dyn ExecutionPlan>, _config: &ConfigOptions) -> Result<Arc<dyn ExecutionPlan>> {
-        let plan = plan.transform_up(|step| {
-            let Some((column, sweep)) = wanted_end(&step) else { return Ok(Transformed::no(step)) };
-            let input = step.children()[0].clone();
-            match swept(&input, column, sweep)? {
-                Some(input) => with_input(step, input).map(Transformed::yes),
-                None => Ok(Transformed::no(step)),
+        let plan = plan.transform_up(|operator| {
+            let Some((column, direction)) = scan_direction(&operator) else { return Ok(Transformed::no(operator)) };
+            let input = operator.children()[0].clone();
+            match with_time_ordered_scan(&input, column, direction)? {
+                Some(input) => with_input(operator, input).map(Transformed::yes),
+                None => Ok(Transformed::no(operator)),
             }
         })?;
         Ok(plan.data)
     }
 
     fn name(&self) -> &str {
-        "Sweeping"
+        "TimeOrderedLimit"
     }
 
     fn schema_check(&self) -> bool {
@@ -56,105 +59,113 @@ impl PhysicalOptimizerRule for Sweeping {
     }
 }
 
-fn with_input(step: Arc<dyn ExecutionPlan>, input: Arc<dyn ExecutionPlan>) -> Result<Arc<dyn ExecutionPlan>> {
-    step.replace_children(vec![input], ReplaceChildrenOptions::new(ChildrenPropertiesMode::Recompute))
+fn with_input(operator: Arc<dyn ExecutionPlan>, input: Arc<dyn ExecutionPlan>) -> Result<Arc<dyn ExecutionPlan>> {
+    operator.replace_children(vec![input], ReplaceChildrenOptions::new(ChildrenPropertiesMode::Recompute))
 }
 
-/// The input column whose first or last values are all that a step wants, and which.
-fn wanted_end(step: &Arc<dyn ExecutionPlan>) -> Option<(usize, Sweep)> {
-    if let Some(sort) = step.downcast_ref::<SortExec>() {
+/// If `operator` needs only the smallest or largest values of an input column, returns that column
+/// and the scan direction.
+fn scan_direction(operator: &Arc<dyn ExecutionPlan>) -> Option<(usize, ScanDirection)> {
+    if let Some(sort) = operator.downcast_ref::<SortExec>() {
         sort.fetch()?;
         let first = sort.expr().first();
         let column = first.expr.downcast_ref::<Column>()?;
-        return Some((column.index(), if first.options.descending { Sweep::Newest } else { Sweep::Oldest }));
+        return Some((column.index(), if first.options.descending { ScanDirection::Newest } else { ScanDirection::Oldest }));
     }
-    let aggregate = step.downcast_ref::<AggregateExec>()?;
-    let [only] = aggregate.aggr_expr() else { return None };
+    let aggregate = operator.downcast_ref::<AggregateExec>()?;
+    let [function] = aggregate.aggr_expr() else { return None };
     if !aggregate.group_expr().is_empty() {
         return None;
     }
-    let [argument] = &only.expressions()[..] else { return None };
+    let [argument] = &function.expressions()[..] else { return None };
     let column = argument.downcast_ref::<Column>()?.index();
-    match only.fun().name() {
-        "max" => Some((column, Sweep::Newest)),
-        "min" => Some((column, Sweep::Oldest)),
+    match function.fun().name() {
+        "max" => Some((column, ScanDirection::Newest)),
+        "min" => Some((column, ScanDirection::Oldest)),
         _ => None,
     }
 }
 
-/// The input with a sweeping scan, if the column is the time of one and no step between depends on the scan's order.
-fn swept(step: &Arc<dyn ExecutionPlan>, column: usize, sweep: Sweep) -> Result<Option<Arc<dyn ExecutionPlan>>> {
-    // Which rows a limit lets through may rest on their order.
-    if step.fetch().is_some() {
+/// Rewrites `operator` to use a time-ordered scan, if `column` is a scan's time column and no
+/// operator in between depends on the scan order.
+fn with_time_ordered_scan(
+    operator: &Arc<dyn ExecutionPlan>,
+    column: usize,
+    direction: ScanDirection,
+) -> Result<Option<Arc<dyn ExecutionPlan>>> {
+    // The rows that pass a limit may depend on their order.
+    if operator.fetch().is_some() {
         return Ok(None);
     }
-    if let Some(scan) = step.downcast_ref::<ShardScanExec>() {
-        return Ok(scan.sweeping(column, sweep).map(|scan| Arc::new(scan) as Arc<dyn ExecutionPlan>));
+    if let Some(scan) = operator.downcast_ref::<ShardScanExec>() {
+        return Ok(scan.with_time_order(column, direction).map(|scan| Arc::new(scan) as Arc<dyn ExecutionPlan>));
     }
-    let column = if let Some(projection) = step.downcast_ref::<ProjectionExec>() {
+    let column = if let Some(projection) = operator.downcast_ref::<ProjectionExec>() {
         match projection.expr()[column].expr.downcast_ref::<Column>() {
             Some(column) => column.index(),
             None => return Ok(None),
         }
-    } else if let Some(filter) = step.downcast_ref::<FilterExec>() {
+    } else if let Some(filter) = operator.downcast_ref::<FilterExec>() {
         filter.projection().as_ref().map_or(column, |p| p[column])
-    } else if step.downcast_ref::<RepartitionExec>().is_some_and(|r| matches!(r.partitioning(), Partitioning::RoundRobinBatch(_))) {
-        // It would read ahead of a reader who may have enough.
-        return swept(step.children()[0], column, sweep);
-    } else if step.is::<CooperativeExec>() || step.is::<CoalescePartitionsExec>() {
+    } else if operator.downcast_ref::<RepartitionExec>().is_some_and(|r| matches!(r.partitioning(), Partitioning::RoundRobinBatch(_))) {
+        // Remove the repartition, which would read ahead of a consumer that may already have enough
+        // rows.
+        return with_time_ordered_scan(operator.children()[0], column, direction);
+    } else if operator.is::<CooperativeExec>() || operator.is::<CoalescePartitionsExec>() {
         column
     } else {
         return Ok(None);
     };
-    let Some(input) = swept(step.children()[0], column, sweep)? else { return Ok(None) };
-    Ok(Some(match step.downcast_ref::<FilterExec>() {
-        // It gives what passed at once, instead of waiting for a whole batch of it.
+    let Some(input) = with_time_ordered_scan(operator.children()[0], column, direction)? else { return Ok(None) };
+    Ok(Some(match operator.downcast_ref::<FilterExec>() {
+        // Emit matching rows immediately instead of coalescing them into a full batch.
         Some(filter) => Arc::new(FilterExecBuilder::from(filter).with_input(input).with_batch_size(1).build()?),
-        None => with_input(step.clone(), input)?,
+        None => with_input(operator.clone(), input)?,
     }))
 }
 
-/// Which times the steps above a scan can still use.
+/// The dynamic filters of a scan, interpreted as bounds on the time column.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Wanted {
-    /// Filters over the scan's columns that change while the query runs.
+pub(crate) struct DynamicTimeFilter {
+    /// Dynamic filters over the scan's columns.
     filters: Vec<Arc<dyn PhysicalExpr>>,
 }
 
-impl Wanted {
-    pub(crate) fn new(filters: Vec<Arc<dyn PhysicalExpr>>) -> Wanted {
-        Wanted { filters }
+impl DynamicTimeFilter {
+    pub(crate) fn new(filters: Vec<Arc<dyn PhysicalExpr>>) -> DynamicTimeFilter {
+        DynamicTimeFilter { filters }
     }
 
     pub(crate) fn filters(&self) -> &[Arc<dyn PhysicalExpr>] {
         &self.filters
     }
 
-    /// Whether a filter looks at the column, so that it may leave out times some day.
-    pub(crate) fn looks_at(&self, column: usize) -> bool {
+    /// Returns whether any filter references `column`, and so may prune time ranges later.
+    pub(crate) fn references_column(&self, column: usize) -> bool {
         self.filters.iter().any(|f| collect_columns(f).iter().any(|c| c.index() == column))
     }
 
-    /// Every time outside is of no use any more, where the time is this column.
-    pub(crate) fn times(&self, column: usize) -> Result<RangeInclusive<i64>> {
+    /// Returns the timestamps that can currently pass the filters. `column` is the index of the
+    /// time column.
+    pub(crate) fn current_range(&self, column: usize) -> Result<RangeInclusive<i64>> {
         let mut bounds = ALL;
         for filter in &self.filters {
-            bounds = and(bounds, times(&snapshot_physical_expr(filter.clone())?, column));
+            bounds = intersect(bounds, filter_bounds(&snapshot_physical_expr(filter.clone())?, column));
         }
         Ok(bounds.0..=bounds.1)
     }
 }
 
-/// First and last instant; empty if first > last.
-type Times = (i64, i64);
-const ALL: Times = (i64::MIN, i64::MAX);
-const NONE: Times = (i64::MAX, i64::MIN);
+/// First and last timestamp, both inclusive. The range is empty if first > last.
+type TimeBounds = (i64, i64);
+const ALL: TimeBounds = (i64::MIN, i64::MAX);
+const NONE: TimeBounds = (i64::MAX, i64::MIN);
 
-fn and(a: Times, b: Times) -> Times {
+fn intersect(a: TimeBounds, b: TimeBounds) -> TimeBounds {
     (a.0.max(b.0), a.1.min(b.1))
 }
 
-fn or(a: Times, b: Times) -> Times {
+fn hull(a: TimeBounds, b: TimeBounds) -> TimeBounds {
     match (a.0 > a.1, b.0 > b.1) {
         (true, _) => b,
         (_, true) => a,
@@ -162,16 +173,16 @@ fn or(a: Times, b: Times) -> Times {
     }
 }
 
-/// Bounds of the times for which the filter can be true.
-fn times(filter: &Arc<dyn PhysicalExpr>, column: usize) -> Times {
+/// Returns bounds on the timestamps for which `filter` can be true.
+fn filter_bounds(filter: &Arc<dyn PhysicalExpr>, column: usize) -> TimeBounds {
     let is_time = |e: &Arc<dyn PhysicalExpr>| e.downcast_ref::<Column>().is_some_and(|c| c.index() == column);
     if let Some(binary) = filter.downcast_ref::<BinaryExpr>() {
         let (left, right) = (binary.left(), binary.right());
         return match binary.op() {
-            Operator::And => and(times(left, column), times(right, column)),
-            Operator::Or => or(times(left, column), times(right, column)),
-            op if is_time(left) => instant(right).map_or(ALL, |at| compared(*op, at)),
-            op if is_time(right) => instant(left).zip(op.swap()).map_or(ALL, |(at, op)| compared(op, at)),
+            Operator::And => intersect(filter_bounds(left, column), filter_bounds(right, column)),
+            Operator::Or => hull(filter_bounds(left, column), filter_bounds(right, column)),
+            op if is_time(left) => timestamp_literal(right).map_or(ALL, |at| comparison_bounds(*op, at)),
+            op if is_time(right) => timestamp_literal(left).zip(op.swap()).map_or(ALL, |(at, op)| comparison_bounds(op, at)),
             _ => ALL,
         };
     }
@@ -180,14 +191,14 @@ fn times(filter: &Arc<dyn PhysicalExpr>, column: usize) -> Times {
     {
         return NONE;
     }
-    // A row's time is never null.
+    // The time column is never null.
     if filter.downcast_ref::<IsNullExpr>().is_some_and(|e| is_time(e.arg())) {
         return NONE;
     }
     ALL
 }
 
-fn compared(op: Operator, at: i64) -> Times {
+fn comparison_bounds(op: Operator, at: i64) -> TimeBounds {
     match op {
         Operator::Eq => (at, at),
         Operator::Gt => at.checked_add(1).map_or(NONE, |first| (first, i64::MAX)),
@@ -198,7 +209,7 @@ fn compared(op: Operator, at: i64) -> Times {
     }
 }
 
-fn instant(literal: &Arc<dyn PhysicalExpr>) -> Option<i64> {
+fn timestamp_literal(literal: &Arc<dyn PhysicalExpr>) -> Option<i64> {
     match literal.downcast_ref::<Literal>()?.value() {
         ScalarValue::TimestampNanosecond(at, _) => *at,
         _ => None,
@@ -213,13 +224,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_filter_bounds_times_only_where_it_is_understood() {
+    fn only_recognized_filters_bound_the_time() {
         let table = model::TableSchema::new(model::TableId(1), model::DatabaseId(1), "phone".into());
         let schema = arrow_schema(&table);
         let time = || col("time", &schema).unwrap();
         let at = |t: i64| lit(ScalarValue::TimestampNanosecond(Some(t), None));
         let compare = |op, t| binary(time(), op, at(t), &schema).unwrap();
-        let cases: Vec<(Arc<dyn PhysicalExpr>, Times)> = vec![
+        let cases: Vec<(Arc<dyn PhysicalExpr>, TimeBounds)> = vec![
             (lit(true), ALL),
             (lit(false), NONE),
             (compare(Operator::Gt, 5), (6, i64::MAX)),
@@ -233,8 +244,12 @@ mod tests {
             (binary(compare(Operator::Gt, 5), Operator::Or, lit(true), &schema).unwrap(), ALL),
         ];
         for (filter, expected) in cases {
-            assert_eq!(times(&filter, 0), expected, "{filter}");
-            assert_eq!(times(&filter, 1), if expected == NONE && filter.is::<Literal>() { NONE } else { ALL }, "another column: {filter}");
+            assert_eq!(filter_bounds(&filter, 0), expected, "{filter}");
+            assert_eq!(
+                filter_bounds(&filter, 1),
+                if expected == NONE && filter.is::<Literal>() { NONE } else { ALL },
+                "another column: {filter}"
+            );
         }
     }
 }

@@ -1,7 +1,7 @@
-//! A table as DataFusion sees it: its columns, and how a scan of it is cut at the shards.
+//! DataFusion's `TableProvider` for user tables. It plans a scan with one partition per shard.
 //!
-//! Filters are only ever taken as hints ([`crate::prune`]): the filter stays above the scan, so that what is pruned
-//! wrongly small costs rows nowhere but in `prune`, and what is not understood costs time only.
+//! Filters are only used as pruning hints (see `scan::pruning`) and stay above the scan. Only a
+//! pruning bug can therefore lose rows, and an unrecognized filter only costs time.
 
 use std::sync::Arc;
 
@@ -16,60 +16,62 @@ use model::{DatabaseSchema, TableSchema};
 use storage::scan::arrow_schema;
 use storage::{ScanColumn, ScanRequest};
 
-use crate::engine::Shortcuts;
-use crate::prune::{self, Bounds};
-use crate::scope::Scope;
+use crate::engine::Optimizations;
+use crate::prune::{self, ScanBounds};
+use crate::scope::QueryContext;
 use crate::shard_scan::ShardScanExec;
 
-/// Which rows of a table are meant.
+/// The rows that a scan returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Which {
-    /// All of them.
-    Every,
-    /// The newest of each series: `latest(TABLE)`.
+pub(crate) enum ScanKind {
+    /// All rows.
+    All,
+    /// The latest row of each series: `latest(TABLE)`.
     Latest,
-    /// The newest of each series where they are at hand, else all: for answers that the others do not change ([`crate::newest`]).
-    AtLeastLatest,
+    /// The latest row of each series if it is cached, otherwise all rows. For results that older
+    /// rows cannot change (see `optimizer::last_value`).
+    LatestIfCached,
 }
 
-/// One table of one database.
+/// The provider for one table of one database.
 #[derive(Debug)]
-pub(crate) struct Table {
+pub(crate) struct ShardedTable {
     database: Arc<DatabaseSchema>,
     table: Arc<TableSchema>,
-    which: Which,
+    kind: ScanKind,
     schema: SchemaRef,
 }
 
-impl Table {
-    pub(crate) fn new(database: Arc<DatabaseSchema>, table: Arc<TableSchema>, which: Which) -> Table {
+impl ShardedTable {
+    pub(crate) fn new(database: Arc<DatabaseSchema>, table: Arc<TableSchema>, kind: ScanKind) -> ShardedTable {
         let schema = arrow_schema(&table);
-        Table { database, table, which, schema }
+        ShardedTable { database, table, kind, schema }
     }
 
-    /// What the filters leave of the table.
-    fn bounds(&self, scope: &Scope, filters: &[Expr]) -> Bounds {
-        match scope.shortcuts {
-            Shortcuts::Off => Bounds::all(),
-            Shortcuts::On => Bounds::of(filters, &self.table),
+    /// Returns the pruning bounds for `filters`.
+    fn bounds(&self, query_ctx: &QueryContext, filters: &[Expr]) -> ScanBounds {
+        match query_ctx.optimizations {
+            Optimizations::Off => ScanBounds::unbounded(),
+            Optimizations::On => ScanBounds::from_filters(filters, &self.table),
         }
     }
 }
 
-/// All columns of a table in the order of [`arrow_schema`].
-fn columns(table: &TableSchema) -> Vec<ScanColumn> {
-    storage::merge::whole_layout(table)
+/// Returns all columns of a table, in the order of [`arrow_schema`].
+fn all_columns(table: &TableSchema) -> Vec<ScanColumn> {
+    storage::merge::full_layout(table)
 }
 
-/// The Arrow schema of some columns of a table, if it has them.
-pub(crate) fn schema_of(table: &TableSchema, projection: &[ScanColumn]) -> Option<SchemaRef> {
-    let columns = columns(table);
-    let places: Option<Vec<usize>> = projection.iter().map(|asked| columns.iter().position(|c| c == asked)).collect();
-    Some(Arc::new(arrow_schema(table).project(&places?).expect("the places are in the schema")))
+/// Returns the Arrow schema of `projection`, or `None` if the table does not have one of its
+/// columns.
+pub(crate) fn projected_schema(table: &TableSchema, projection: &[ScanColumn]) -> Option<SchemaRef> {
+    let columns = all_columns(table);
+    let indices: Option<Vec<usize>> = projection.iter().map(|requested| columns.iter().position(|c| c == requested)).collect();
+    Some(Arc::new(arrow_schema(table).project(&indices?).expect("the indices come from the schema")))
 }
 
 #[async_trait]
-impl TableProvider for Table {
+impl TableProvider for ShardedTable {
     fn schema(&self) -> SchemaRef {
         self.schema.clone()
     }
@@ -79,11 +81,11 @@ impl TableProvider for Table {
     }
 
     fn supports_filters_pushdown(&self, filters: &[&Expr]) -> Result<Vec<TableProviderFilterPushDown>> {
-        let taken = filters.iter().map(|f| match prune::understands(f, &self.table) {
+        let pushdown = filters.iter().map(|f| match prune::can_prune(f, &self.table) {
             true => TableProviderFilterPushDown::Inexact,
             false => TableProviderFilterPushDown::Unsupported,
         });
-        Ok(taken.collect())
+        Ok(pushdown.collect())
     }
 
     async fn scan(
@@ -93,11 +95,11 @@ impl TableProvider for Table {
         filters: &[Expr],
         limit: Option<usize>,
     ) -> Result<Arc<dyn ExecutionPlan>> {
-        let scope = Scope::of(state.config())?;
-        let bounds = self.bounds(&scope, filters);
-        let all = scope.map.ranges.iter().map(|range| range.shard).collect();
-        let shards = bounds.shards(&self.database, &self.table, &scope.map, all);
-        let columns = columns(&self.table);
+        let query_ctx = QueryContext::from_config(state.config())?;
+        let bounds = self.bounds(&query_ctx, filters);
+        let all_shards = query_ctx.shard_map.ranges.iter().map(|range| range.shard).collect();
+        let shards = bounds.shards(&self.database, &self.table, &query_ctx.shard_map, all_shards);
+        let columns = all_columns(&self.table);
         let projection: Vec<usize> = projection.cloned().unwrap_or_else(|| (0..columns.len()).collect());
         let schema = Arc::new(self.schema.project(&projection)?);
         if shards.is_empty() {
@@ -106,17 +108,17 @@ impl TableProvider for Table {
         let request = ScanRequest {
             table: self.table.clone(),
             projection: projection.iter().map(|&i| columns[i]).collect(),
-            times: match self.which {
-                Which::Every | Which::AtLeastLatest => bounds.times(),
-                // The newest row is the newest of all: a filter on time applies to it afterwards.
-                Which::Latest => i64::MIN..=i64::MAX,
+            times: match self.kind {
+                ScanKind::All | ScanKind::LatestIfCached => bounds.times(),
+                // The latest row is chosen over all time. A time filter applies to it afterwards.
+                ScanKind::Latest => i64::MIN..=i64::MAX,
             },
             tags: bounds.tags(),
             batch_rows: state.config().batch_size(),
-            stopped: Arc::default(),
+            cancelled: Arc::default(),
         };
         let name = format!("{}.{}", self.database.name, self.table.name);
-        let scan = ShardScanExec::plan(&scope, name, self.which, request, schema, shards).await?;
+        let scan = ShardScanExec::plan(&query_ctx, name, self.kind, request, schema, shards).await?;
         let limit = limit.filter(|_| filters.is_empty());
         Ok(Arc::new(scan.with_limit(limit)))
     }

@@ -1,104 +1,105 @@
-//! Why a run or its check could not be carried through, and why a single request failed.
+//! Errors that abort a simulation run or its verification, and failures of individual requests.
 
 use http::Uri;
 use thiserror::Error;
 
-use crate::connect::{certificate_advice, reason};
+use crate::connect::{certificate_hint, root_cause};
 
-/// Why a run or its check could not be carried through.
+/// An error that aborts a simulation run or its verification.
 #[derive(Debug, Error)]
 pub enum SendError {
-    /// An address that is none.
-    #[error("'{url}' is no address: write it like http://127.0.0.1:2558")]
-    BadUrl {
-        /// The text.
+    /// The server URL is invalid.
+    #[error("invalid URL '{url}': expected a URL like http://127.0.0.1:2558")]
+    InvalidUrl {
+        /// The URL as given.
         url: String,
     },
-    /// Nobody answers.
+    /// No connection to the server could be established.
     #[error(
-        "could not reach {url}: {why}{}\n  is a server running there? 'alluvium serve' starts one; --url or ALLUVIUM_URL names another",
-        tried_for(*seconds)
+        "could not reach {url}: {reason}{}\n  start a server with 'alluvium serve', or select another one with --url or ALLUVIUM_URL",
+        format_retry_duration(*seconds)
     )]
     Unreachable {
-        /// The address.
+        /// The server URL.
         url: String,
-        /// How long.
+        /// Time spent retrying, in seconds.
         seconds: u64,
         /// The last failure.
-        why: String,
+        reason: String,
     },
-    /// Its certificate is not accepted.
-    #[error("could not trust {url}: {why}\n  {advice}")]
+    /// The server's certificate was rejected.
+    #[error("certificate verification failed for {url}: {reason}\n  {hint}")]
     Untrusted {
-        /// The address.
+        /// The server URL.
         url: String,
-        /// What is wrong with the certificate.
-        why: String,
-        /// What helps.
-        advice: &'static str,
+        /// The certificate error.
+        reason: String,
+        /// A hint on how to fix the certificate.
+        hint: &'static str,
     },
-    /// Somebody answers, and takes nothing.
-    #[error("{url} took nothing for {seconds} s: {why}")]
-    TookNothing {
-        /// The address.
+    /// The server is reachable but accepted no write.
+    #[error("{url} accepted no writes for {seconds} s: {reason}")]
+    NoProgress {
+        /// The server URL.
         url: String,
-        /// How long.
+        /// Time spent retrying, in seconds.
         seconds: u64,
-        /// The last answer, or what became of it.
-        why: String,
+        /// The last response or failure.
+        reason: String,
     },
-    /// The fleet would have to report after the end of time.
-    #[error("the simulated time ends before all points are made: let it start earlier, or ask for fewer points or a shorter interval")]
-    OutOfTime,
-    /// A question was not answered as it should be.
-    #[error("reading back failed: {0}")]
+    /// The simulated time would overflow the timestamp range.
+    #[error("simulated time overflows before all points are generated: use an earlier start time, fewer points or a shorter interval")]
+    TimeOverflow,
+    /// A verification query failed or returned an invalid result.
+    #[error("read-back failed: {0}")]
     ReadBack(String),
 }
 
-/// What is worth telling of a patience that there was.
-fn tried_for(seconds: u64) -> String {
+/// Formats the retry duration for an error message. Returns an empty string if there were no
+/// retries.
+fn format_retry_duration(seconds: u64) -> String {
     if seconds == 0 { String::new() } else { format!(" (tried for {seconds} s)") }
 }
 
-/// Why a request has no answer that settles it.
-pub(crate) struct Failed {
-    pub(crate) why: String,
-    pub(crate) at: At,
+/// Failure of a request that received no definitive response.
+pub(crate) struct RequestFailure {
+    pub(crate) reason: String,
+    pub(crate) stage: FailureStage,
 }
 
-/// How far it came.
-pub(crate) enum At {
-    /// There is no connection.
+/// The stage at which a request failed.
+pub(crate) enum FailureStage {
+    /// No connection could be established.
     Connection,
-    /// The server's certificate is not accepted; with what helps.
+    /// The server's certificate was rejected. Contains a hint on how to fix it.
     Certificate(&'static str),
-    /// There was one.
-    Answer,
+    /// The request failed after the connection was established.
+    Response,
 }
 
-impl Failed {
-    pub(crate) fn of(error: &hyper_util::client::legacy::Error) -> Failed {
-        let at = match certificate_advice(error) {
-            Some(advice) => At::Certificate(advice),
-            None if error.is_connect() => At::Connection,
-            None => At::Answer,
+impl RequestFailure {
+    pub(crate) fn from_client_error(error: &hyper_util::client::legacy::Error) -> RequestFailure {
+        let stage = match certificate_hint(error) {
+            Some(hint) => FailureStage::Certificate(hint),
+            None if error.is_connect() => FailureStage::Connection,
+            None => FailureStage::Response,
         };
-        Failed { why: reason(error), at }
+        RequestFailure { reason: root_cause(error), stage }
     }
 
-    /// Whether there was a server.
-    pub(crate) fn was_reached(&self) -> bool {
-        matches!(self.at, At::Answer)
+    /// Returns `true` if a connection to the server was established.
+    pub(crate) fn was_connected(&self) -> bool {
+        matches!(self.stage, FailureStage::Response)
     }
 
-    /// The error once there is no patience left.
-    pub(crate) fn for_good(self, uri: &Uri, seconds: u64) -> SendError {
-        let Failed { why, at } = self;
+    /// Converts the failure into a fatal error after the retry timeout has expired.
+    pub(crate) fn into_fatal(self, uri: &Uri, seconds: u64) -> SendError {
+        let RequestFailure { reason, stage } = self;
         let url = format!("{}://{}", uri.scheme_str().unwrap_or("http"), uri.authority().map_or("", |a| a.as_str()));
-        match at {
-            At::Connection => SendError::Unreachable { url, seconds, why },
-            At::Certificate(advice) => SendError::Untrusted { url, why, advice },
-            At::Answer => SendError::TookNothing { url, seconds, why },
+        match stage {
+            FailureStage::Connection => SendError::Unreachable { url, seconds, reason },
+            FailureStage::Certificate(hint) => SendError::Untrusted { url, reason, hint },
+            FailureStage::Response => SendError::NoProgress { url, seconds, reason },
         }
     }
 }

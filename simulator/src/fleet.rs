@@ -1,7 +1,9 @@
-//! Seeded devices in simulated time: who reports when, and which of those lines arrive late, twice or in a burst.
+//! Seeded devices in simulated time: the schedule of their reports, including lines that arrive
+//! late, twice or in a burst.
 //!
-//! Lines come out in the order in which a server would see them. A device's own points have strictly growing times (in
-//! milliseconds, as device clocks have them), so each line that is not a duplicate is a row of its own.
+//! Lines are produced in the order in which a server would receive them. The timestamps of one
+//! device are strictly increasing and have millisecond precision, like real device clocks. Each
+//! line that is not a duplicate therefore becomes a distinct row.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
@@ -9,74 +11,77 @@ use std::collections::{BinaryHeap, VecDeque};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use crate::kinds::{Device, KindName};
+use crate::kinds::{Device, DeviceKind};
 use crate::line::{Value, write_fields, write_time};
 
 const MS: i64 = 1_000_000;
-/// How long a device stays offline, in intervals, on average.
+/// Mean duration of an offline period, in report intervals.
 const OFFLINE_INTERVALS: f64 = 30.0;
-/// Lines that a device buffers while it is offline; older ones are lost in the device, as real firmware does.
+/// Maximum number of lines that an offline device buffers. Older lines are dropped, as in real
+/// firmware.
 const BUFFERED_LINES: usize = 1_000;
-/// Simulated time between two reconnect storms, and the share of the fleet that each one takes offline.
-const STORM_EVERY_NS: i64 = 1_800_000 * MS;
-const STORM_SHARE: f64 = 0.1;
+/// Simulated time between reconnect storms, and the fraction of the fleet that each storm takes
+/// offline.
+const STORM_INTERVAL_NS: i64 = 1_800_000 * MS;
+const STORM_FRACTION: f64 = 0.1;
 
-/// What fleet to simulate. Percentages are 0 ..= 100.
+/// Configuration of a simulated fleet. Percentages are in `0..=100`.
 #[derive(Clone, Debug)]
 pub struct FleetOptions {
     /// Number of devices, spread evenly over `kinds`.
     pub devices: u32,
-    /// The kinds of device.
-    pub kinds: Vec<KindName>,
-    /// Lines to make, duplicates included; `None` for as long as asked.
+    /// Device kinds to simulate.
+    pub kinds: Vec<DeviceKind>,
+    /// Number of lines to generate, including duplicates. `None` means unlimited.
     pub points: Option<u64>,
-    /// Simulated nanoseconds between two reports of a phone.
+    /// Report interval of a phone, in simulated nanoseconds. Other kinds use multiples of it.
     pub interval_ns: i64,
-    /// Simulated start, nanoseconds since 1970.
+    /// Simulated start time, in nanoseconds since the Unix epoch.
     pub start_ns: i64,
-    /// Same seed, same bytes.
+    /// RNG seed. The same seed produces the same bytes.
     pub seed: u64,
-    /// Lines that arrive minutes to hours after their time.
+    /// Percentage of lines that arrive minutes to hours after their timestamp.
     pub late_pct: f64,
-    /// Lines that are sent a second time later.
+    /// Percentage of lines that are sent a second time later.
     pub duplicate_pct: f64,
-    /// Devices that are silent at any time, and then send what they buffered.
+    /// Percentage of devices that are offline at any time. They send their buffered lines when they
+    /// reconnect.
     pub offline_pct: f64,
 }
 
-/// One line on its way, as the ledger needs it.
+/// Identity and content hash of a generated point, as recorded in the ledger.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Sent {
-    /// The kind of device: the table.
-    pub kind: KindName,
-    /// The device's number in the fleet.
+pub struct PointInfo {
+    /// Device kind, which determines the table.
+    pub kind: DeviceKind,
+    /// Index of the device in the fleet.
     pub device: u32,
-    /// The point's time.
+    /// Timestamp in nanoseconds since the Unix epoch.
     pub time_ns: i64,
-    /// The point's hash, tags and fields.
+    /// Hash of the point's tags and fields.
     pub hash: u64,
 }
 
-/// The fleet as a stream of lines.
+/// Generates the line protocol stream of a simulated fleet.
 pub struct Fleet {
     options: FleetOptions,
-    devices: Vec<State>,
-    /// What happens next, earliest first; ties in order of scheduling.
+    devices: Vec<DeviceState>,
+    /// Pending events, earliest first. Ties are broken by scheduling order.
     events: BinaryHeap<Reverse<(i64, u64, Event)>>,
     scheduled: u64,
     late: Vec<Option<Line>>,
-    free: Vec<usize>,
+    free_slots: Vec<usize>,
     ready: VecDeque<Line>,
     rng: SmallRng,
-    made: u64,
+    generated: u64,
     draining: bool,
-    /// Some event would have been beyond the last instant that there is.
-    time_ended: bool,
+    /// Set when an event would have overflowed the timestamp range.
+    time_overflowed: bool,
     values: Vec<Value>,
     text: Vec<u8>,
 }
 
-struct State {
+struct DeviceState {
     device: Device,
     last_report_ns: i64,
     last_time_ms: i64,
@@ -86,7 +91,7 @@ struct State {
 
 #[derive(Clone)]
 struct Line {
-    sent: Sent,
+    point: PointInfo,
     text: Box<[u8]>,
 }
 
@@ -97,24 +102,28 @@ enum Event {
 }
 
 impl Fleet {
-    /// Bytes of memory that a device takes at least, before it has made a point.
+    /// Minimum memory use per device in bytes, before any point is generated.
     pub const DEVICE_BYTES: u64 = 400;
 
-    /// A fleet at its start.
+    /// Creates a fleet at its start time.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `options` specifies no devices or no kinds.
     pub fn new(options: FleetOptions) -> Fleet {
-        assert!(options.devices > 0 && !options.kinds.is_empty(), "a fleet has devices of some kind");
+        assert!(options.devices > 0 && !options.kinds.is_empty(), "a fleet needs at least one device and one kind");
         let mut rng = SmallRng::seed_from_u64(options.seed);
         let mut events = BinaryHeap::with_capacity(options.devices as usize);
-        let mut time_ended = false;
+        let mut time_overflowed = false;
         let devices = (0..options.devices)
             .map(|i| {
                 let kind = options.kinds[i as usize % options.kinds.len()];
                 let first = options.start_ns.checked_add(rng.random_range(0..options.interval_ns.max(1)));
                 match first {
                     Some(first) => events.push(Reverse((first, u64::from(i), Event::Report(i)))),
-                    None => time_ended = true,
+                    None => time_overflowed = true,
                 }
-                State {
+                DeviceState {
                     device: Device::new(kind, i, options.seed),
                     last_report_ns: options.start_ns,
                     last_time_ms: i64::MIN,
@@ -130,61 +139,63 @@ impl Fleet {
             events,
             scheduled,
             late: Vec::new(),
-            free: Vec::new(),
+            free_slots: Vec::new(),
             ready: VecDeque::new(),
             rng,
-            made: 0,
+            generated: 0,
             draining: false,
-            time_ended,
+            time_overflowed,
             values: Vec::new(),
             text: Vec::new(),
         }
     }
 
-    /// Whether the fleet ended before it had made what it was asked for, because there is no time after the last nanosecond
-    /// of 64 bits. Known once [`next_line`](Fleet::next_line) gives none.
-    pub fn ran_out_of_time(&self) -> bool {
-        self.time_ended && !self.draining
+    /// Returns `true` if the fleet stopped early because simulated time overflowed 64-bit
+    /// nanoseconds. The result is meaningful once [`next_line`](Fleet::next_line) has returned
+    /// `None`.
+    pub fn has_time_overflowed(&self) -> bool {
+        self.time_overflowed && !self.draining
     }
 
-    /// Appends the next line to `out`; `None` when all points were made and delivered.
-    pub fn next_line(&mut self, out: &mut Vec<u8>) -> Option<Sent> {
+    /// Appends the next line to `out` and returns its point. Returns `None` once all points have
+    /// been generated and delivered.
+    pub fn next_line(&mut self, out: &mut Vec<u8>) -> Option<PointInfo> {
         loop {
             if let Some(line) = self.ready.pop_front() {
                 out.extend_from_slice(&line.text);
-                return Some(line.sent);
+                return Some(line.point);
             }
-            if !self.draining && self.options.points.is_some_and(|points| self.made >= points) {
+            if !self.draining && self.options.points.is_some_and(|points| self.generated >= points) {
                 self.draining = true;
             }
             let Some(Reverse((at, _, event))) = self.events.pop() else {
-                self.empty_buffers()?;
+                self.drain_buffers()?;
                 continue;
             };
             match event {
                 Event::Deliver(slot) => {
-                    let line = self.late[slot].take().expect("a line is delivered once");
-                    self.free.push(slot);
+                    let line = self.late[slot].take().expect("each line is delivered only once");
+                    self.free_slots.push(slot);
                     out.extend_from_slice(&line.text);
-                    return Some(line.sent);
+                    return Some(line.point);
                 }
                 Event::Report(_) if self.draining => {}
                 Event::Report(device) => {
-                    if let Some(sent) = self.report(device, at, out) {
-                        return Some(sent);
+                    if let Some(point) = self.report(device, at, out) {
+                        return Some(point);
                     }
                 }
             }
         }
     }
 
-    /// Ends the making of new points: what is buffered or late still comes.
+    /// Stops generating new points. Buffered and late lines are still delivered.
     pub fn finish(&mut self) {
         self.draining = true;
     }
 
-    /// One device reports. Gives the line if it goes out at once.
-    fn report(&mut self, index: u32, at: i64, out: &mut Vec<u8>) -> Option<Sent> {
+    /// Generates one report of a device. Returns the point if its line is delivered immediately.
+    fn report(&mut self, index: u32, at: i64, out: &mut Vec<u8>) -> Option<PointInfo> {
         let state = &mut self.devices[index as usize];
         let kind = state.device.kind;
         let elapsed_s = at.saturating_sub(state.last_report_ns) as f64 / 1e9;
@@ -194,82 +205,84 @@ impl Fleet {
         state.device.report(at, elapsed_s, &mut self.values);
         let time_ms = (at.saturating_add(state.device.skew_ns) / MS).max(state.last_time_ms + 1);
         let Some(time_ns) = time_ms.checked_mul(MS) else {
-            self.time_ended = true;
+            self.time_overflowed = true;
             return None;
         };
         state.last_time_ms = time_ms;
 
         self.text.clear();
-        self.text.extend_from_slice(&state.device.head);
-        let fields_hash = write_fields(&mut self.text, kind.fields(), &self.values).expect("a report has a value");
+        self.text.extend_from_slice(&state.device.line_prefix);
+        let fields_hash = write_fields(&mut self.text, kind.fields(), &self.values).expect("a report has at least one field");
         write_time(&mut self.text, time_ns);
-        let sent = Sent { kind, device: index, time_ns, hash: state.device.tags_hash.wrapping_add(fields_hash) };
-        self.made += 1;
+        let point = PointInfo { kind, device: index, time_ns, hash: state.device.tags_hash.wrapping_add(fields_hash) };
+        self.generated += 1;
 
-        let pause = state.device.pause();
+        let interval_factor = state.device.interval_factor();
         let jitter = self.rng.random_range(0.995..1.005);
-        match at.checked_add(((self.options.interval_ns as f64 * pause * jitter) as i64).max(MS)) {
+        match at.checked_add(((self.options.interval_ns as f64 * interval_factor * jitter) as i64).max(MS)) {
             Some(next) => self.schedule(next, Event::Report(index)),
-            None => self.time_ended = true,
+            None => self.time_overflowed = true,
         }
 
-        if self.rng.random_bool((self.options.duplicate_pct / 100.0).clamp(0.0, 1.0)) && self.room_for_another() {
-            self.made += 1;
-            let line = Line { sent, text: self.text.as_slice().into() };
-            let later = at.saturating_add(self.rng.random_range(1_000..120_000) * MS);
-            self.deliver_later(later, line);
+        if self.rng.random_bool((self.options.duplicate_pct / 100.0).clamp(0.0, 1.0)) && self.can_generate_more() {
+            self.generated += 1;
+            let line = Line { point, text: self.text.as_slice().into() };
+            let deliver_at = at.saturating_add(self.rng.random_range(1_000..120_000) * MS);
+            self.deliver_later(deliver_at, line);
         }
-        if self.offline(index, at) {
+        if self.is_offline(index, at) {
             let state = &mut self.devices[index as usize];
             if state.buffered.len() == BUFFERED_LINES {
-                // The device forgets its oldest line: nobody was told of it, so it was never made.
+                // Drop the oldest buffered line. It was never sent, so it does not count as
+                // generated.
                 state.buffered.pop_front();
-                self.made -= 1;
+                self.generated -= 1;
             }
-            state.buffered.push_back(Line { sent, text: self.text.as_slice().into() });
+            state.buffered.push_back(Line { point, text: self.text.as_slice().into() });
             return None;
         }
         let state = &mut self.devices[index as usize];
         if !state.buffered.is_empty() {
-            // Back online: what was buffered goes first, then this line.
+            // The device is back online. Deliver its buffered lines before this one.
             self.ready.extend(state.buffered.drain(..));
-            self.ready.push_back(Line { sent, text: self.text.as_slice().into() });
+            self.ready.push_back(Line { point, text: self.text.as_slice().into() });
             return None;
         }
         if self.rng.random_bool((self.options.late_pct / 100.0).clamp(0.0, 1.0)) {
-            let line = Line { sent, text: self.text.as_slice().into() };
-            let later = at.saturating_add(self.rng.random_range(60_000..3 * 3_600_000) * MS);
-            self.deliver_later(later, line);
+            let line = Line { point, text: self.text.as_slice().into() };
+            let deliver_at = at.saturating_add(self.rng.random_range(60_000..3 * 3_600_000) * MS);
+            self.deliver_later(deliver_at, line);
             return None;
         }
         out.extend_from_slice(&self.text);
-        Some(sent)
+        Some(point)
     }
 
-    fn room_for_another(&self) -> bool {
-        self.options.points.is_none_or(|points| self.made < points)
+    fn can_generate_more(&self) -> bool {
+        self.options.points.is_none_or(|points| self.generated < points)
     }
 
-    /// Whether the device is offline now; it may just have become so, by itself or in a storm.
-    fn offline(&mut self, index: u32, at: i64) -> bool {
-        let share = (self.options.offline_pct / 100.0).clamp(0.0, 0.95);
-        if share == 0.0 {
+    /// Returns `true` if the device is offline at time `at`. May take it offline, either at random
+    /// or in a reconnect storm.
+    fn is_offline(&mut self, index: u32, at: i64) -> bool {
+        let fraction = (self.options.offline_pct / 100.0).clamp(0.0, 0.95);
+        if fraction == 0.0 {
             return false;
         }
-        let since = at.saturating_sub(self.options.start_ns);
-        let storm = since / STORM_EVERY_NS;
-        let storm_ends = (at - since % STORM_EVERY_NS).saturating_add(240_000 * MS);
+        let elapsed = at.saturating_sub(self.options.start_ns);
+        let storm = elapsed / STORM_INTERVAL_NS;
+        let storm_ends = (at - elapsed % STORM_INTERVAL_NS).saturating_add(240_000 * MS);
         let state = &mut self.devices[index as usize];
         if at < state.offline_until_ns {
             return true;
         }
-        let mut storm_dice = SmallRng::seed_from_u64(self.options.seed ^ (storm as u64) << 32 ^ u64::from(index));
-        if storm > 0 && at < storm_ends && storm_dice.random_bool(STORM_SHARE) {
+        let mut storm_rng = SmallRng::seed_from_u64(self.options.seed ^ (storm as u64) << 32 ^ u64::from(index));
+        if storm > 0 && at < storm_ends && storm_rng.random_bool(STORM_FRACTION) {
             state.offline_until_ns = storm_ends;
             return true;
         }
-        let enters = share / (OFFLINE_INTERVALS * (1.0 - share));
-        if self.rng.random_bool(enters.min(1.0)) {
+        let disconnect_probability = fraction / (OFFLINE_INTERVALS * (1.0 - fraction));
+        if self.rng.random_bool(disconnect_probability.min(1.0)) {
             let intervals = self.rng.random_range(1.0..2.0 * OFFLINE_INTERVALS);
             state.offline_until_ns = at.saturating_add((intervals * self.options.interval_ns as f64) as i64);
             return true;
@@ -283,7 +296,7 @@ impl Fleet {
     }
 
     fn deliver_later(&mut self, at: i64, line: Line) {
-        let slot = self.free.pop().unwrap_or_else(|| {
+        let slot = self.free_slots.pop().unwrap_or_else(|| {
             self.late.push(None);
             self.late.len() - 1
         });
@@ -291,8 +304,8 @@ impl Fleet {
         self.schedule(at, Event::Deliver(slot));
     }
 
-    /// At the end every device comes online once more. `None` if no line was left anywhere.
-    fn empty_buffers(&mut self) -> Option<()> {
+    /// Reconnects all devices at the end of a run. Returns `None` if no buffered line is left.
+    fn drain_buffers(&mut self) -> Option<()> {
         for state in &mut self.devices {
             self.ready.extend(state.buffered.drain(..));
         }
@@ -309,7 +322,7 @@ mod tests {
     fn options() -> FleetOptions {
         FleetOptions {
             devices: 50,
-            kinds: KindName::ALL.to_vec(),
+            kinds: DeviceKind::ALL.to_vec(),
             points: Some(20_000),
             interval_ns: 10_000 * MS,
             start_ns: crate::DEFAULT_START_NS,
@@ -320,17 +333,17 @@ mod tests {
         }
     }
 
-    fn all(options: FleetOptions) -> (Vec<u8>, Vec<Sent>) {
+    fn generate_all(options: FleetOptions) -> (Vec<u8>, Vec<PointInfo>) {
         let mut fleet = Fleet::new(options);
-        let (mut text, mut sent) = (Vec::new(), Vec::new());
+        let (mut text, mut points) = (Vec::new(), Vec::new());
         while let Some(line) = fleet.next_line(&mut text) {
-            sent.push(line);
+            points.push(line);
         }
-        (text, sent)
+        (text, points)
     }
 
     #[test]
-    fn a_fleet_that_runs_out_of_time_says_so_and_does_not_overflow() {
+    fn time_overflow_is_reported_without_panicking() {
         for start_ns in [i64::MAX - 1_000, i64::MAX - 30_000_000_000, i64::MAX - 3_600_000 * MS, i64::MIN] {
             let mut fleet = Fleet::new(FleetOptions {
                 start_ns,
@@ -341,57 +354,57 @@ mod tests {
                 ..options()
             });
             let mut text = Vec::new();
-            let made = std::iter::from_fn(|| fleet.next_line(&mut text)).count();
-            assert_eq!(fleet.ran_out_of_time(), start_ns > 0, "{start_ns}: {made} lines");
-            assert_eq!(made == 100_000, start_ns < 0, "{start_ns}: {made} lines");
+            let generated = std::iter::from_fn(|| fleet.next_line(&mut text)).count();
+            assert_eq!(fleet.has_time_overflowed(), start_ns > 0, "{start_ns}: {generated} lines");
+            assert_eq!(generated == 100_000, start_ns < 0, "{start_ns}: {generated} lines");
         }
     }
 
     #[test]
     fn same_seed_gives_the_same_bytes() {
-        assert_eq!(all(options()), all(options()));
-        assert_ne!(all(options()).0, all(FleetOptions { seed: 43, ..options() }).0);
+        assert_eq!(generate_all(options()), generate_all(options()));
+        assert_ne!(generate_all(options()).0, generate_all(FleetOptions { seed: 43, ..options() }).0);
     }
 
     #[test]
-    fn as_many_lines_as_asked() {
-        let (text, sent) = all(options());
-        assert_eq!(sent.len(), 20_000);
+    fn generates_the_requested_number_of_lines() {
+        let (text, points) = generate_all(options());
+        assert_eq!(points.len(), 20_000);
         assert_eq!(text.iter().filter(|&&b| b == b'\n').count(), 20_000);
     }
 
     #[test]
     fn only_duplicates_share_device_and_time() {
-        let (_, sent) = all(FleetOptions { duplicate_pct: 0.0, ..options() });
-        let keys: HashSet<_> = sent.iter().map(|s| (s.device, s.time_ns)).collect();
-        assert_eq!(keys.len(), sent.len());
+        let (_, points) = generate_all(FleetOptions { duplicate_pct: 0.0, ..options() });
+        let keys: HashSet<_> = points.iter().map(|s| (s.device, s.time_ns)).collect();
+        assert_eq!(keys.len(), points.len());
 
-        let (_, sent) = all(options());
+        let (_, points) = generate_all(options());
         let mut seen = std::collections::HashMap::new();
-        let mut twice = 0;
-        for s in sent {
+        let mut duplicates = 0;
+        for s in points {
             if let Some(hash) = seen.insert((s.device, s.time_ns), s.hash) {
                 assert_eq!(hash, s.hash);
-                twice += 1;
+                duplicates += 1;
             }
         }
-        assert!((150..=700).contains(&twice), "{twice} duplicates of 20,000");
+        assert!((150..=700).contains(&duplicates), "{duplicates} duplicates of 20,000");
     }
 
     #[test]
-    fn some_lines_come_late_and_in_bursts_when_asked_and_none_otherwise() {
+    fn lines_are_out_of_order_only_when_configured() {
         let out_of_order = |options| {
-            let (_, sent) = all(options);
-            let mut newest = i64::MIN;
-            let behind = |s: &Sent| {
-                newest = newest.max(s.time_ns);
-                s.time_ns + 30_000 * MS < newest
+            let (_, points) = generate_all(options);
+            let mut latest = i64::MIN;
+            let is_late = |s: &PointInfo| {
+                latest = latest.max(s.time_ns);
+                s.time_ns + 30_000 * MS < latest
             };
-            sent.iter().map(behind).filter(|&b| b).count()
+            points.iter().map(is_late).filter(|&b| b).count()
         };
-        let calm = FleetOptions { late_pct: 0.0, duplicate_pct: 0.0, offline_pct: 0.0, ..options() };
-        assert_eq!(out_of_order(calm.clone()), 0);
-        assert!(out_of_order(FleetOptions { late_pct: 3.0, ..calm.clone() }) > 100);
-        assert!(out_of_order(FleetOptions { offline_pct: 5.0, ..calm }) > 100);
+        let in_order = FleetOptions { late_pct: 0.0, duplicate_pct: 0.0, offline_pct: 0.0, ..options() };
+        assert_eq!(out_of_order(in_order.clone()), 0);
+        assert!(out_of_order(FleetOptions { late_pct: 3.0, ..in_order.clone() }) > 100);
+        assert!(out_of_order(FleetOptions { offline_pct: 5.0, ..in_order }) > 100);
     }
 }

@@ -1,169 +1,176 @@
-//! What was sent and what was answered, for every point; and the verdict when everything is read back.
+//! Ledger of every point sent and the outcome of its write, and its comparison with the rows that
+//! are read back.
 //!
-//! 24 bytes a point. A point is *acknowledged* once any body that carried it got a 204 (or a 400 that did not name its
-//! line), *refused* if a 400 named it and no other body carried it, else *unknown*: it may be there or not.
+//! The ledger takes 24 bytes per point. A point is *acknowledged* once any request that contained
+//! it received a 204, or a 400 that did not list its line. It is *rejected* if a 400 listed it and
+//! no other request contained it. Otherwise it is *unknown* and may or may not be stored.
 //!
-//! - lost: acknowledged, but not there
-//! - invented: there, but never sent (or only refused)
-//! - altered: there with another value or tag than sent
-//! - doubled: rows beyond the first of one device and time
+//! Verification counts these violations:
+//!
+//! - lost: acknowledged but missing
+//! - invented: present but never sent, or only ever rejected
+//! - altered: present with a different field or tag value
+//! - doubled: additional rows with the same device and timestamp
 
-use crate::fleet::Sent;
-use crate::kinds::KindName;
+use crate::fleet::PointInfo;
+use crate::kinds::DeviceKind;
 
-/// What is known of one line.
+/// Outcome of writing one line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Answer {
-    /// The server will never take it.
-    Refused = 0,
-    /// No answer, or one that leaves it open.
+pub enum WriteOutcome {
+    /// The server rejected the line permanently.
+    Rejected = 0,
+    /// There was no response, or an inconclusive one.
     Unknown = 1,
-    /// The server says it is kept.
+    /// The server acknowledged the line as durable.
     Acknowledged = 2,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Entry {
+struct LedgerEntry {
     time_ns: i64,
     hash: u64,
     device: u32,
-    kind: KindName,
-    answer: Answer,
+    kind: DeviceKind,
+    outcome: WriteOutcome,
     seen: bool,
 }
 
-/// All points of a run.
+/// Record of all points of a run and their write outcomes.
 #[derive(Debug, Default)]
 pub struct Ledger {
-    entries: Vec<Entry>,
-    settled: bool,
+    entries: Vec<LedgerEntry>,
+    is_sorted: bool,
 }
 
-/// What reading everything back has shown; each must be 0.
+/// Result of verifying all rows against the ledger. Every count except `rows` must be 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
-pub struct Verdict {
-    /// Rows read.
+pub struct VerificationResult {
+    /// Number of rows read.
     pub rows: u64,
-    /// Acknowledged, but not there.
+    /// Acknowledged points that are missing.
     pub lost: u64,
-    /// There, but never sent.
+    /// Rows that were never sent, or were rejected.
     pub invented: u64,
-    /// There with another value or tag.
+    /// Rows with a different field or tag value than was sent.
     pub altered: u64,
-    /// Rows beyond the first of one device and time.
+    /// Additional rows with the same device and timestamp.
     pub doubled: u64,
 }
 
-impl Verdict {
-    /// Whether every promise held.
-    pub fn holds(&self) -> bool {
+impl VerificationResult {
+    /// Returns `true` if no violation was found.
+    pub fn is_ok(&self) -> bool {
         self.lost == 0 && self.invented == 0 && self.altered == 0 && self.doubled == 0
     }
 }
 
 impl Ledger {
-    /// Notes a line before it is sent; gives its number for [`answer`](Ledger::answer).
-    pub fn sent(&mut self, sent: Sent) -> usize {
-        self.entries.push(Entry {
-            time_ns: sent.time_ns,
-            hash: sent.hash,
-            device: sent.device,
-            kind: sent.kind,
-            answer: Answer::Unknown,
+    /// Records a line before it is sent. Returns its index for
+    /// [`set_outcome`](Ledger::set_outcome).
+    pub fn record(&mut self, point: PointInfo) -> usize {
+        self.entries.push(LedgerEntry {
+            time_ns: point.time_ns,
+            hash: point.hash,
+            device: point.device,
+            kind: point.kind,
+            outcome: WriteOutcome::Unknown,
             seen: false,
         });
-        self.settled = false;
+        self.is_sorted = false;
         self.entries.len() - 1
     }
 
-    /// Notes what was answered for lines `start..end`.
-    pub fn answer(&mut self, start: usize, end: usize, answer: Answer) {
+    /// Sets the outcome of the lines `start..end`.
+    pub fn set_outcome(&mut self, start: usize, end: usize, outcome: WriteOutcome) {
         for entry in &mut self.entries[start..end] {
-            entry.answer = answer;
+            entry.outcome = outcome;
         }
     }
 
-    /// How many lines have this answer.
-    pub fn count(&self, answer: Answer) -> u64 {
-        self.entries.iter().filter(|e| e.answer == answer).count() as u64
+    /// Returns the number of lines with the given outcome.
+    pub fn count(&self, outcome: WriteOutcome) -> u64 {
+        self.entries.iter().filter(|e| e.outcome == outcome).count() as u64
     }
 
-    /// Number of lines.
+    /// Returns the number of recorded lines.
     pub fn len(&self) -> usize {
         self.entries.len()
     }
 
-    /// Whether no line was noted.
+    /// Returns `true` if no line was recorded.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
-    /// Sorts for reading back; the best answer of a point's lines becomes its answer.
-    fn settle(&mut self) {
-        if self.settled {
+    /// Sorts the entries for lookup and merges duplicates. A point keeps the best outcome of its
+    /// lines.
+    fn sort_and_dedup(&mut self) {
+        if self.is_sorted {
             return;
         }
-        self.entries.sort_unstable_by_key(|e| (e.kind, e.device, e.time_ns, std::cmp::Reverse(e.answer)));
+        self.entries.sort_unstable_by_key(|e| (e.kind, e.device, e.time_ns, std::cmp::Reverse(e.outcome)));
         self.entries.dedup_by_key(|e| (e.kind, e.device, e.time_ns));
-        self.settled = true;
+        self.is_sorted = true;
     }
 
-    /// Starts reading back.
-    pub fn check(&mut self) -> Check<'_> {
-        self.settle();
+    /// Starts a verification pass.
+    pub fn verifier(&mut self) -> Verifier<'_> {
+        self.sort_and_dedup();
         self.entries.iter_mut().for_each(|e| e.seen = false);
-        Check { ledger: self, verdict: Verdict::default() }
+        Verifier { ledger: self, result: VerificationResult::default() }
     }
 }
 
-/// Reading back in progress.
-pub struct Check<'a> {
+/// A verification pass in progress.
+pub struct Verifier<'a> {
     ledger: &'a mut Ledger,
-    verdict: Verdict,
+    result: VerificationResult,
 }
 
-impl Check<'_> {
-    /// Whether any point of this kind was sent.
-    pub(crate) fn expects(&self, kind: KindName) -> bool {
+impl Verifier<'_> {
+    /// Returns `true` if any point of this kind was sent.
+    pub(crate) fn expects(&self, kind: DeviceKind) -> bool {
         let first = self.ledger.entries.partition_point(|e| e.kind < kind);
         self.ledger.entries.get(first).is_some_and(|e| e.kind == kind)
     }
 
-    /// Compares one row; `device` is `None` where the row's tag names no device of the fleet.
-    pub fn row(&mut self, kind: KindName, device: Option<u32>, time_ns: i64, hash: u64) {
-        self.verdict.rows += 1;
-        let found = device
+    /// Compares one row with the ledger. `device` is `None` if the row's tag matches no device of
+    /// the fleet.
+    pub fn check_row(&mut self, kind: DeviceKind, device: Option<u32>, time_ns: i64, hash: u64) {
+        self.result.rows += 1;
+        let position = device
             .and_then(|device| self.ledger.entries.binary_search_by_key(&(kind, device, time_ns), |e| (e.kind, e.device, e.time_ns)).ok());
-        let Some(entry) = found.map(|i| &mut self.ledger.entries[i]) else {
-            self.verdict.invented += 1;
+        let Some(entry) = position.map(|i| &mut self.ledger.entries[i]) else {
+            self.result.invented += 1;
             return;
         };
         if entry.seen {
-            self.verdict.doubled += 1;
-        } else if entry.answer == Answer::Refused {
-            self.verdict.invented += 1;
+            self.result.doubled += 1;
+        } else if entry.outcome == WriteOutcome::Rejected {
+            self.result.invented += 1;
         } else if entry.hash != hash {
-            self.verdict.altered += 1;
+            self.result.altered += 1;
         }
         entry.seen = true;
     }
 
-    /// The rows of this kind are read again from the first: an answer broke off. Damage that it showed stays counted.
-    /// Gives how many of the fleet's points are to be seen again.
-    pub(crate) fn begin_again(&mut self, kind: KindName) -> u64 {
-        let mut again = 0;
+    /// Restarts verification of `kind` after a truncated response. Violations found so far remain
+    /// counted. Returns the number of points that must be read again.
+    pub(crate) fn restart(&mut self, kind: DeviceKind) -> u64 {
+        let mut reset_count = 0;
         for entry in self.ledger.entries.iter_mut().filter(|e| e.kind == kind && e.seen) {
             entry.seen = false;
-            again += 1;
+            reset_count += 1;
         }
-        self.verdict.rows -= again;
-        again
+        self.result.rows -= reset_count;
+        reset_count
     }
 
-    /// The verdict once all rows were compared.
-    pub fn finish(mut self) -> Verdict {
-        self.verdict.lost = self.ledger.entries.iter().filter(|e| e.answer == Answer::Acknowledged && !e.seen).count() as u64;
-        self.verdict
+    /// Returns the result after all rows have been compared.
+    pub fn finish(mut self) -> VerificationResult {
+        self.result.lost = self.ledger.entries.iter().filter(|e| e.outcome == WriteOutcome::Acknowledged && !e.seen).count() as u64;
+        self.result
     }
 }
 
@@ -171,61 +178,61 @@ impl Check<'_> {
 mod tests {
     use super::*;
 
-    fn point(device: u32, time_ns: i64, hash: u64) -> Sent {
-        Sent { kind: KindName::Phone, device, time_ns, hash }
+    fn point(device: u32, time_ns: i64, hash: u64) -> PointInfo {
+        PointInfo { kind: DeviceKind::Phone, device, time_ns, hash }
     }
 
     #[test]
-    fn each_kind_of_damage_is_counted_as_what_it_is() {
+    fn each_violation_is_counted_in_its_category() {
         let mut ledger = Ledger::default();
         for i in 0..6 {
-            ledger.sent(point(i, 10, 100 + u64::from(i)));
+            ledger.record(point(i, 10, 100 + u64::from(i)));
         }
-        ledger.answer(0, 4, Answer::Acknowledged);
-        ledger.answer(4, 5, Answer::Refused);
-        let mut check = ledger.check();
-        check.row(KindName::Phone, Some(0), 10, 100); // well
-        check.row(KindName::Phone, Some(1), 10, 999); // altered
-        check.row(KindName::Phone, Some(2), 10, 102);
-        check.row(KindName::Phone, Some(2), 10, 102); // doubled
-        check.row(KindName::Phone, Some(4), 10, 104); // refused, yet there
-        check.row(KindName::Phone, Some(5), 10, 105); // unknown: may be there
-        check.row(KindName::Phone, Some(77), 10, 1); // nobody's
-        check.row(KindName::Watch, Some(0), 10, 100); // in the wrong table
-        let verdict = check.finish();
-        assert_eq!(verdict, Verdict { rows: 8, lost: 1, invented: 3, altered: 1, doubled: 1 });
-        assert!(!verdict.holds());
+        ledger.set_outcome(0, 4, WriteOutcome::Acknowledged);
+        ledger.set_outcome(4, 5, WriteOutcome::Rejected);
+        let mut verifier = ledger.verifier();
+        verifier.check_row(DeviceKind::Phone, Some(0), 10, 100); // correct
+        verifier.check_row(DeviceKind::Phone, Some(1), 10, 999); // altered
+        verifier.check_row(DeviceKind::Phone, Some(2), 10, 102);
+        verifier.check_row(DeviceKind::Phone, Some(2), 10, 102); // doubled
+        verifier.check_row(DeviceKind::Phone, Some(4), 10, 104); // rejected but present
+        verifier.check_row(DeviceKind::Phone, Some(5), 10, 105); // unknown, so it may be present
+        verifier.check_row(DeviceKind::Phone, Some(77), 10, 1); // unknown device
+        verifier.check_row(DeviceKind::Watch, Some(0), 10, 100); // wrong table
+        let result = verifier.finish();
+        assert_eq!(result, VerificationResult { rows: 8, lost: 1, invented: 3, altered: 1, doubled: 1 });
+        assert!(!result.is_ok());
     }
 
     #[test]
-    fn an_answer_that_broke_off_is_read_again_and_its_damage_stays() {
+    fn restart_rereads_rows_and_keeps_violations() {
         let mut ledger = Ledger::default();
         for i in 0..3 {
-            ledger.sent(point(i, 10, 100 + u64::from(i)));
+            ledger.record(point(i, 10, 100 + u64::from(i)));
         }
-        ledger.answer(0, 3, Answer::Acknowledged);
-        let mut check = ledger.check();
-        check.row(KindName::Phone, Some(0), 10, 100);
-        check.row(KindName::Phone, Some(1), 10, 101);
-        assert_eq!(check.begin_again(KindName::Phone), 2);
-        (0..3).for_each(|i| check.row(KindName::Phone, Some(i), 10, 100 + u64::from(i)));
-        assert_eq!(check.finish(), Verdict { rows: 3, ..Verdict::default() });
-        let mut check = ledger.check();
-        check.row(KindName::Phone, Some(0), 10, 999);
-        check.begin_again(KindName::Phone);
-        (0..3).for_each(|i| check.row(KindName::Phone, Some(i), 10, 100 + u64::from(i)));
-        assert_eq!(check.finish().altered, 1);
+        ledger.set_outcome(0, 3, WriteOutcome::Acknowledged);
+        let mut verifier = ledger.verifier();
+        verifier.check_row(DeviceKind::Phone, Some(0), 10, 100);
+        verifier.check_row(DeviceKind::Phone, Some(1), 10, 101);
+        assert_eq!(verifier.restart(DeviceKind::Phone), 2);
+        (0..3).for_each(|i| verifier.check_row(DeviceKind::Phone, Some(i), 10, 100 + u64::from(i)));
+        assert_eq!(verifier.finish(), VerificationResult { rows: 3, ..VerificationResult::default() });
+        let mut verifier = ledger.verifier();
+        verifier.check_row(DeviceKind::Phone, Some(0), 10, 999);
+        verifier.restart(DeviceKind::Phone);
+        (0..3).for_each(|i| verifier.check_row(DeviceKind::Phone, Some(i), 10, 100 + u64::from(i)));
+        assert_eq!(verifier.finish().altered, 1);
     }
 
     #[test]
-    fn a_duplicate_line_is_one_point_with_the_better_answer() {
+    fn duplicate_lines_are_one_point_with_the_best_outcome() {
         let mut ledger = Ledger::default();
-        ledger.sent(point(1, 10, 5));
-        ledger.sent(point(1, 10, 5));
-        ledger.answer(0, 1, Answer::Acknowledged);
-        assert_eq!(ledger.check().finish().lost, 1);
-        let mut check = ledger.check();
-        check.row(KindName::Phone, Some(1), 10, 5);
-        assert!(check.finish().holds());
+        ledger.record(point(1, 10, 5));
+        ledger.record(point(1, 10, 5));
+        ledger.set_outcome(0, 1, WriteOutcome::Acknowledged);
+        assert_eq!(ledger.verifier().finish().lost, 1);
+        let mut verifier = ledger.verifier();
+        verifier.check_row(DeviceKind::Phone, Some(1), 10, 5);
+        assert!(verifier.finish().is_ok());
     }
 }

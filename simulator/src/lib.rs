@@ -1,21 +1,22 @@
-//! A fleet of devices that behave like devices: it writes, keeps a ledger of what it was told, and checks every point.
+//! Simulator for a fleet of realistic devices. It writes their points, records every write outcome
+//! in a ledger, and verifies each point by reading it back.
 //!
-//! The same seed gives the same bytes, whatever the machine, the number of connections or the answers. Nothing here
-//! knows how points are stored: it speaks line protocol and SQL over HTTP like everybody else.
+//! The same seed produces the same bytes, regardless of the machine, the number of connections and
+//! the server's responses. The simulator knows nothing about storage. It uses line protocol and SQL
+//! over HTTP like any other client.
 //!
-//! | file | what |
+//! | Module | Purpose |
 //! |---|---|
-//! | [`fleet`] | seeded devices in simulated time: cadence, clock skew, duplicates, late and buffered lines, reconnect storms |
-//! | [`kinds`] | what a phone, a watch, a car, a fridge and a TV measure, and when |
-//! | [`line`] | one point as text, and the hash by which it is recognised |
-//! | [`connect`] | connections: plain or TLS |
-//! | [`send`] | batches over HTTP until each has an answer |
-//! | `address`, `pace` | where a batch goes; how large it is, and when it goes |
-//! | [`report`], [`error`] | what a run did; why it, or a request, came to nothing |
-//! | [`latency`] | how long answers took |
-//! | [`ledger`] | what was sent, and what was answered |
-//! | [`verify`](mod@verify) | all rows, read back and compared with the ledger |
-//! | `read_back` | one row of an answer, as the ledger knows it |
+//! | [`fleet`] | Report schedule: clock skew, duplicates, late lines, reconnect storms |
+//! | [`devices`] | Models of a phone, a watch, a car, a fridge and a TV |
+//! | [`line`] | Line protocol encoding and point hashes |
+//! | [`sender`] | Sends batches over HTTP, with retries |
+//! | `rate` | Batch size and rate limiting |
+//! | [`report`], [`error`] | Results and errors of a run |
+//! | [`histogram`] | Request latencies |
+//! | [`ledger`] | Points sent and their write outcomes |
+//! | [`verify`](mod@verify) | Reads all rows back and compares them with the ledger |
+//! | `row_decoder` | Decodes one result row for the ledger |
 
 mod address;
 pub mod connect;
@@ -33,12 +34,13 @@ pub mod verify;
 
 pub use error::SendError;
 pub use fleet::{Fleet, FleetOptions};
-pub use kinds::KindName;
-pub use latency::Latencies;
-pub use ledger::{Ledger, Verdict};
-pub use report::{Ended, Progress, Report};
+pub use kinds::DeviceKind;
+pub use latency::LatencyHistogram;
+pub use ledger::{Ledger, VerificationResult};
+pub use report::{Progress, Report, RunOutcome};
 pub use send::{SendOptions, run};
-pub use verify::{rows, verify};
+pub use verify::{count_rows, verify};
 
-/// When a simulation starts unless told otherwise: 2026-01-01T00:00:00Z. A fixed instant, so that the bytes are too.
+/// Default start time of a simulation: 2026-01-01T00:00:00Z. It is fixed so that the output is
+/// reproducible.
 pub const DEFAULT_START_NS: i64 = 1_767_225_600_000_000_000;

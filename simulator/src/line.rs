@@ -1,64 +1,69 @@
-//! One point as a line of text, and the hash by which it is recognised when it is read back.
+//! Line protocol encoding of a point, and the hash that identifies its contents when it is read
+//! back.
 //!
-//! A value with decimals is kept as a scaled integer, as a sensor has it, so that its text is short and the float that a
-//! reader makes of it is exact: `m / 10^d` is correctly rounded for `|m| < 2^53`, `d <= 22`.
+//! A decimal value is stored as a scaled integer, as in a sensor. Its text is then short, and the
+//! float that a parser produces is predictable: `m / 10^d` is correctly rounded for `|m| < 2^53`
+//! and `d <= 22`.
 //!
-//! A point's hash is the sum of its cells' hashes (column name and value), so the order of columns does not matter.
+//! The hash of a point is the sum of the hashes of its cells (column name and value), so it does
+//! not depend on column order.
 
 use std::io::Write;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// The type a field is written and read back as.
+/// Data type of a field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FieldKind {
-    /// A float with this many decimals in its text.
+    /// A float written with this number of decimal places.
     Fixed(u8),
-    /// A signed integer (`42i`).
+    /// A signed integer, written as `42i`.
     Int,
     /// A boolean.
     Bool,
-    /// A text.
+    /// A string.
     Text,
 }
 
-/// A field of a kind of device.
+/// Definition of one field of a device kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FieldSpec {
-    /// Its column.
+    /// Column name.
     pub name: &'static str,
-    /// Its type.
+    /// Data type.
     pub kind: FieldKind,
 }
 
-/// A value as the device has it.
+/// A field value as measured by a device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Value {
-    /// The device did not measure it this time: no cell.
+    /// The field was not measured in this report and is omitted.
     Missing,
-    /// A scaled integer; the field's [`FieldKind::Fixed`] tells the scale.
+    /// A scaled integer. The field's [`FieldKind::Fixed`] specifies the scale.
     Fixed(i64),
     /// An integer.
     Int(i64),
     /// A boolean.
     Bool(bool),
-    /// A text.
+    /// A string.
     Text(&'static str),
 }
 
-/// The hash of one cell, given the bits of its value as 8 bytes or its text.
+/// Returns the hash of one cell. `value` is the binary representation of a number or boolean, or
+/// the bytes of a string.
 pub(crate) fn cell_hash(column: &str, value: &[u8]) -> u64 {
     xxh3_64_with_seed(value, xxh3_64_with_seed(column.as_bytes(), 0))
 }
 
-const POWERS: [i64; 10] = [1, 10, 100, 1_000, 10_000, 100_000, 1_000_000, 10_000_000, 100_000_000, 1_000_000_000];
+const POWERS_OF_TEN: [i64; 10] = [1, 10, 100, 1_000, 10_000, 100_000, 1_000_000, 10_000_000, 100_000_000, 1_000_000_000];
 
-/// The float that a reader makes of a scaled integer's text.
+/// Returns the float that a parser produces from the text of a scaled integer.
 fn fixed_to_f64(scaled: i64, decimals: u8) -> f64 {
-    scaled as f64 / POWERS[decimals as usize] as f64
+    scaled as f64 / POWERS_OF_TEN[decimals as usize] as f64
 }
 
-/// Appends ` name=value,…` for the values that are there; gives their hash, or `None` if there is none.
+/// Appends ` name=value,…` for all values that are present. Returns their hash, or `None` if all
+/// are missing.
 pub(crate) fn write_fields(out: &mut Vec<u8>, specs: &[FieldSpec], values: &[Value]) -> Option<u64> {
     let mut hash = 0u64;
     let mut first = true;
@@ -102,7 +107,7 @@ pub(crate) fn write_fields(out: &mut Vec<u8>, specs: &[FieldSpec], values: &[Val
     (!first).then_some(hash)
 }
 
-/// Appends a time in nanoseconds and the end of the line.
+/// Appends a timestamp in nanoseconds and a newline.
 pub(crate) fn write_time(out: &mut Vec<u8>, time_ns: i64) {
     out.push(b' ');
     write_int(out, time_ns);
@@ -110,18 +115,18 @@ pub(crate) fn write_time(out: &mut Vec<u8>, time_ns: i64) {
 }
 
 fn write_int(out: &mut Vec<u8>, value: i64) {
-    write!(out, "{value}").expect("writing to memory");
+    write!(out, "{value}").expect("writing to a Vec cannot fail");
 }
 
 fn write_fixed(out: &mut Vec<u8>, scaled: i64, decimals: u8) {
     if scaled < 0 {
         out.push(b'-');
     }
-    let power = POWERS[decimals as usize] as u64;
+    let power = POWERS_OF_TEN[decimals as usize] as u64;
     let magnitude = scaled.unsigned_abs();
-    write!(out, "{}", magnitude / power).expect("writing to memory");
+    write!(out, "{}", magnitude / power).expect("writing to a Vec cannot fail");
     if decimals > 0 {
-        write!(out, ".{:0width$}", magnitude % power, width = decimals as usize).expect("writing to memory");
+        write!(out, ".{:0width$}", magnitude % power, width = decimals as usize).expect("writing to a Vec cannot fail");
     }
 }
 
@@ -137,7 +142,7 @@ mod tests {
     ];
 
     #[test]
-    fn text_is_what_the_device_means() {
+    fn fields_are_encoded_as_line_protocol() {
         let mut out = Vec::new();
         let values = [Value::Fixed(-7), Value::Int(-3), Value::Bool(true), Value::Text("a \"b\"")];
         assert!(write_fields(&mut out, &SPECS, &values).is_some());
@@ -146,18 +151,18 @@ mod tests {
     }
 
     #[test]
-    fn the_float_of_a_scaled_integer_is_the_float_of_its_text() {
+    fn scaled_integer_converts_to_the_same_float_as_its_text() {
         for scaled in (-200_000..200_000).step_by(37) {
             let mut text = Vec::new();
             write_fixed(&mut text, scaled, 4);
-            let read: f64 = std::str::from_utf8(&text).unwrap().parse().unwrap();
-            // -0.0 stands for 0 in no text that a device writes
-            assert_eq!(read.to_bits(), fixed_to_f64(scaled, 4).to_bits(), "{scaled}");
+            let parsed: f64 = std::str::from_utf8(&text).unwrap().parse().unwrap();
+            // Devices never write -0.0, so comparing bits is safe.
+            assert_eq!(parsed.to_bits(), fixed_to_f64(scaled, 4).to_bits(), "{scaled}");
         }
     }
 
     #[test]
-    fn a_missing_value_has_no_cell() {
+    fn missing_values_are_omitted() {
         let mut out = Vec::new();
         assert_eq!(write_fields(&mut out, &SPECS, &[Value::Missing; 4]), None);
         assert!(out.is_empty());

@@ -1,35 +1,37 @@
-//! How many lines go out at a time, and when.
+//! Batch size and send schedule of a rate-limited run.
 
 use std::time::Duration;
 
 use crate::send::SendOptions;
 
-/// With a rate a batch holds the lines of so many seconds at most: the rate is kept, not only its average.
+/// With a rate limit, a batch covers at most this many seconds. This keeps the rate steady rather
+/// than only correct on average.
 const BATCH_SECONDS: f64 = 0.1;
-/// Nothing waits longer for its turn.
-const LONGEST_PAUSE_S: f64 = 1e9;
+/// Upper limit of a computed delay, in seconds.
+const MAX_DELAY_SECONDS: f64 = 1e9;
 
-/// The pace of a run.
-pub(crate) struct Pace {
+/// Computes the size and send time of each batch.
+pub(crate) struct RateLimiter {
     pub(crate) batch_lines: usize,
     rate: Option<f64>,
     pub(crate) duration: Option<Duration>,
 }
 
-impl Pace {
-    pub(crate) fn of(options: &SendOptions) -> Pace {
-        let most = options.rate.map_or(usize::MAX, |rate| (rate * BATCH_SECONDS) as usize);
-        Pace { batch_lines: options.batch_lines.min(most).max(1), rate: options.rate, duration: options.duration }
+impl RateLimiter {
+    pub(crate) fn from_options(options: &SendOptions) -> RateLimiter {
+        let max_lines = options.rate.map_or(usize::MAX, |rate| (rate * BATCH_SECONDS) as usize);
+        RateLimiter { batch_lines: options.batch_lines.min(max_lines).max(1), rate: options.rate, duration: options.duration }
     }
 
-    /// How long after the start the next batch goes out, once `made` lines are on their way.
-    pub(crate) fn due(&self, made: u64) -> Duration {
-        self.rate.map_or(Duration::ZERO, |rate| Duration::from_secs_f64((made as f64 / rate).min(LONGEST_PAUSE_S)))
+    /// Returns the time after the start at which the next batch is due, given the number of lines
+    /// already sent.
+    pub(crate) fn next_batch_due(&self, lines_sent: u64) -> Duration {
+        self.rate.map_or(Duration::ZERO, |rate| Duration::from_secs_f64((lines_sent as f64 / rate).min(MAX_DELAY_SECONDS)))
     }
 
-    /// Whether no more points are made so long after the start.
-    pub(crate) fn is_over(&self, after: Duration) -> bool {
-        self.duration.is_some_and(|duration| after >= duration)
+    /// Returns `true` if the run's duration has expired after `elapsed`.
+    pub(crate) fn is_expired(&self, elapsed: Duration) -> bool {
+        self.duration.is_some_and(|duration| elapsed >= duration)
     }
 }
 
@@ -39,8 +41,10 @@ mod tests {
     use crate::send::tests::options;
 
     #[test]
-    fn a_rate_is_kept_in_small_steps_and_ends_with_the_duration() {
-        let pace = |batch_lines, rate| Pace::of(&SendOptions { batch_lines, rate, duration: Some(Duration::from_secs(2)), ..options() });
+    fn rate_limit_uses_small_batches_and_respects_the_duration() {
+        let limiter = |batch_lines, rate| {
+            RateLimiter::from_options(&SendOptions { batch_lines, rate, duration: Some(Duration::from_secs(2)), ..options() })
+        };
         for (batch, rate, lines) in [
             (5_000, None, 5_000),
             (5_000, Some(100.0), 10),
@@ -49,12 +53,15 @@ mod tests {
             (5_000, Some(1e6), 5_000),
             (0, None, 1),
         ] {
-            assert_eq!(pace(batch, rate).batch_lines, lines, "{batch} {rate:?}");
+            assert_eq!(limiter(batch, rate).batch_lines, lines, "{batch} {rate:?}");
         }
-        let slow = pace(5_000, Some(100.0));
-        assert_eq!((slow.due(0), slow.due(10), slow.due(200)), (Duration::ZERO, Duration::from_millis(100), Duration::from_secs(2)));
-        assert!(!slow.is_over(slow.due(190)) && slow.is_over(slow.due(200)));
-        assert_eq!(pace(5_000, None).due(1_000_000), Duration::ZERO);
-        assert_eq!(pace(1, Some(f64::MIN_POSITIVE)).due(1), Duration::from_secs_f64(LONGEST_PAUSE_S));
+        let slow = limiter(5_000, Some(100.0));
+        assert_eq!(
+            (slow.next_batch_due(0), slow.next_batch_due(10), slow.next_batch_due(200)),
+            (Duration::ZERO, Duration::from_millis(100), Duration::from_secs(2))
+        );
+        assert!(!slow.is_expired(slow.next_batch_due(190)) && slow.is_expired(slow.next_batch_due(200)));
+        assert_eq!(limiter(5_000, None).next_batch_due(1_000_000), Duration::ZERO);
+        assert_eq!(limiter(1, Some(f64::MIN_POSITIVE)).next_batch_due(1), Duration::from_secs_f64(MAX_DELAY_SECONDS));
     }
 }

@@ -1,20 +1,21 @@
-//! One row of an answer (a JSON object) back into device, time and hash.
+//! Decodes a result row (a JSON object) into its device, timestamp and hash.
 
 use std::borrow::Cow;
 use std::fmt;
 
 use serde::de::{Deserialize, Deserializer, IgnoredAny, MapAccess, Visitor};
 
-use crate::kinds::KindName;
-use crate::ledger::Check;
+use crate::kinds::DeviceKind;
+use crate::ledger::Verifier;
 use crate::line::{FieldKind, cell_hash};
 
-/// Compares one line of a JSON-lines answer; an error says what is no row of such a table.
-pub(crate) fn check_line(check: &mut Check<'_>, kind: KindName, line: &[u8]) -> Result<(), String> {
+/// Compares one line of a JSON Lines response with the ledger. Returns an error message if the line
+/// is not a valid row of the table.
+pub(crate) fn check_line(verifier: &mut Verifier<'_>, kind: DeviceKind, line: &[u8]) -> Result<(), String> {
     let mut json = serde_json::Deserializer::from_slice(line);
     let row = json.deserialize_map(RowVisitor { kind }).map_err(|e| format!("{e} in {}", String::from_utf8_lossy(line)))?;
-    let time = row.time_ns.ok_or_else(|| format!("a row without time: {}", String::from_utf8_lossy(line)))?;
-    check.row(kind, row.device, time, row.hash);
+    let time = row.time_ns.ok_or_else(|| format!("row has no timestamp: {}", String::from_utf8_lossy(line)))?;
+    verifier.check_row(kind, row.device, time, row.hash);
     Ok(())
 }
 
@@ -25,7 +26,7 @@ struct Row {
 }
 
 struct RowVisitor {
-    kind: KindName,
+    kind: DeviceKind,
 }
 
 impl<'de> Visitor<'de> for RowVisitor {
@@ -37,17 +38,17 @@ impl<'de> Visitor<'de> for RowVisitor {
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Row, A::Error> {
         let mut row = Row { device: None, time_ns: None, hash: 0 };
-        while let Some(column) = map.next_key::<Text<'de>>()? {
+        while let Some(column) = map.next_key::<CowStr<'de>>()? {
             let column = &*column.0;
             let cell = match column {
                 "time" => {
-                    let text = map.next_value::<Text<'de>>()?;
+                    let text = map.next_value::<CowStr<'de>>()?;
                     let time = chrono::DateTime::parse_from_rfc3339(&text.0).map_err(serde::de::Error::custom)?;
                     row.time_ns = time.timestamp_nanos_opt();
                     continue;
                 }
                 "device_id" | "model" | "os" | "region" => {
-                    let Some(text) = map.next_value::<Option<Text<'de>>>()? else { continue };
+                    let Some(text) = map.next_value::<Option<CowStr<'de>>>()? else { continue };
                     if column == "device_id" {
                         row.device = text.0.strip_prefix(self.kind.table()).and_then(|t| t.strip_prefix('-')).and_then(|n| n.parse().ok());
                     }
@@ -66,11 +67,11 @@ impl<'de> Visitor<'de> for RowVisitor {
                         Some(value) => cell_hash(column, &[u8::from(value)]),
                         None => continue,
                     },
-                    Some(FieldKind::Text) => match map.next_value::<Option<Text<'de>>>()? {
+                    Some(FieldKind::Text) => match map.next_value::<Option<CowStr<'de>>>()? {
                         Some(text) => cell_hash(column, text.0.as_bytes()),
                         None => continue,
                     },
-                    // A column that no device writes: whatever it holds was not sent.
+                    // No device writes this column, so any non-null value must change the hash.
                     None => match map.next_value::<Option<IgnoredAny>>()? {
                         Some(_) => 1,
                         None => continue,
@@ -83,24 +84,24 @@ impl<'de> Visitor<'de> for RowVisitor {
     }
 }
 
-struct Text<'a>(Cow<'a, str>);
+struct CowStr<'a>(Cow<'a, str>);
 
-impl<'de> Deserialize<'de> for Text<'de> {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Text<'de>, D::Error> {
-        struct TextVisitor;
-        impl<'de> Visitor<'de> for TextVisitor {
-            type Value = Text<'de>;
+impl<'de> Deserialize<'de> for CowStr<'de> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<CowStr<'de>, D::Error> {
+        struct CowStrVisitor;
+        impl<'de> Visitor<'de> for CowStrVisitor {
+            type Value = CowStr<'de>;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a text")
+                f.write_str("a string")
             }
-            fn visit_borrowed_str<E>(self, text: &'de str) -> Result<Text<'de>, E> {
-                Ok(Text(Cow::Borrowed(text)))
+            fn visit_borrowed_str<E>(self, text: &'de str) -> Result<CowStr<'de>, E> {
+                Ok(CowStr(Cow::Borrowed(text)))
             }
-            fn visit_str<E>(self, text: &str) -> Result<Text<'de>, E> {
-                Ok(Text(Cow::Owned(text.to_owned())))
+            fn visit_str<E>(self, text: &str) -> Result<CowStr<'de>, E> {
+                Ok(CowStr(Cow::Owned(text.to_owned())))
             }
         }
-        deserializer.deserialize_str(TextVisitor)
+        deserializer.deserialize_str(CowStrVisitor)
     }
 }
 
@@ -108,14 +109,15 @@ impl<'de> Deserialize<'de> for Text<'de> {
 mod tests {
     use super::*;
     use crate::fleet::{Fleet, FleetOptions};
-    use crate::ledger::{Answer, Ledger};
+    use crate::ledger::{Ledger, WriteOutcome};
 
-    /// A line of the fleet as a server would give it back, by the plainest means.
+    /// Converts a generated line to the JSON row that a server would return, in the simplest
+    /// possible way.
     fn as_json(line: &str) -> String {
-        let (head, rest) = line.split_once(' ').unwrap();
+        let (series, rest) = line.split_once(' ').unwrap();
         let (fields, time) = rest.trim_end().rsplit_once(' ').unwrap();
         let mut cells = Vec::new();
-        for tag in head.split(',').skip(1) {
+        for tag in series.split(',').skip(1) {
             let (name, value) = tag.split_once('=').unwrap();
             cells.push(format!("\"{name}\":\"{value}\""));
         }
@@ -130,16 +132,16 @@ mod tests {
         }
         let time = chrono::DateTime::from_timestamp_nanos(time.parse().unwrap()).to_rfc3339();
         cells.push(format!("\"time\":\"{time}\""));
-        // A column that others have added to the table.
+        // A column that another client has added to the table.
         cells.push("\"added\":null".to_owned());
         format!("{{{}}}", cells.join(","))
     }
 
     #[test]
-    fn what_was_sent_is_recognised_and_a_changed_cell_is_not() {
+    fn sent_rows_match_and_changed_cells_are_detected() {
         let mut fleet = Fleet::new(FleetOptions {
             devices: 10,
-            kinds: vec![KindName::Phone, KindName::Watch],
+            kinds: vec![DeviceKind::Phone, DeviceKind::Watch],
             points: Some(500),
             interval_ns: 10_000_000_000,
             start_ns: crate::DEFAULT_START_NS,
@@ -151,27 +153,27 @@ mod tests {
         let mut ledger = Ledger::default();
         let mut rows = Vec::new();
         let mut text = Vec::new();
-        while let Some(sent) = fleet.next_line(&mut text) {
-            ledger.sent(sent);
-            rows.push((sent.kind, as_json(std::str::from_utf8(&text).unwrap())));
+        while let Some(point) = fleet.next_line(&mut text) {
+            ledger.record(point);
+            rows.push((point.kind, as_json(std::str::from_utf8(&text).unwrap())));
             text.clear();
         }
-        ledger.answer(0, rows.len(), Answer::Acknowledged);
-        let mut check = ledger.check();
+        ledger.set_outcome(0, rows.len(), WriteOutcome::Acknowledged);
+        let mut verifier = ledger.verifier();
         for (kind, row) in &rows {
-            check_line(&mut check, *kind, row.as_bytes()).unwrap();
+            check_line(&mut verifier, *kind, row.as_bytes()).unwrap();
         }
-        assert!(check.finish().holds());
+        assert!(verifier.finish().is_ok());
 
-        let mut check = ledger.check();
+        let mut verifier = ledger.verifier();
         for (i, (kind, row)) in rows.iter().enumerate() {
             let changed = match i {
                 3 => row.replacen("\"battery_pct\":", "\"battery_pct\":1", 1),
                 4 => row.replacen("\"added\":null", "\"added\":1", 1),
                 _ => row.clone(),
             };
-            check_line(&mut check, *kind, changed.as_bytes()).unwrap();
+            check_line(&mut verifier, *kind, changed.as_bytes()).unwrap();
         }
-        assert_eq!(check.finish().altered, 2);
+        assert_eq!(verifier.finish().altered, 2);
     }
 }

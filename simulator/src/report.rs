@@ -1,73 +1,76 @@
-//! What a run does, told while it goes on and when it has ended.
+//! Live progress and final report of a run.
 
 use std::sync::atomic::AtomicU64;
 
 use serde::Serialize;
 
 use crate::error::SendError;
-use crate::ledger::{Ledger, Verdict};
+use crate::ledger::{Ledger, VerificationResult};
 
-/// Figures that grow while a run goes on; read them from anywhere.
+/// Counters that are updated during a run. They can be read from any thread.
 #[derive(Debug, Default)]
 pub struct Progress {
-    /// Lines with an answer of any kind.
-    pub answered: AtomicU64,
+    /// Lines that received a definitive response.
+    pub completed: AtomicU64,
     /// Lines acknowledged.
     pub acknowledged: AtomicU64,
-    /// Lines refused.
-    pub refused: AtomicU64,
-    /// Bytes of text sent (each body once).
+    /// Lines rejected.
+    pub rejected: AtomicU64,
+    /// Uncompressed bytes sent, not counting retries.
     pub bytes: AtomicU64,
-    /// Requests sent again.
+    /// Requests retried.
     pub retries: AtomicU64,
     /// Rows read back.
-    pub checked: AtomicU64,
+    pub verified: AtomicU64,
 }
 
-/// What a run did; times in microseconds.
+/// Summary of a run. Latencies are in microseconds.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
-    /// Lines made, duplicates included.
+    /// Lines generated, including duplicates.
     pub points: u64,
     /// Lines acknowledged.
     pub acknowledged: u64,
-    /// Lines refused.
-    pub refused: u64,
-    /// Lines whose outcome is not known.
+    /// Lines rejected.
+    #[serde(rename = "refused")]
+    pub rejected: u64,
+    /// Lines with an unknown outcome.
     pub unknown: u64,
-    /// The server's words for the first refusal.
-    pub first_refusal: Option<String>,
-    /// Requests that got an answer.
+    /// The server's response for the first rejection.
+    #[serde(rename = "first_refusal")]
+    pub first_rejection: Option<String>,
+    /// Requests that received a definitive response.
     pub requests: u64,
-    /// Requests sent again.
+    /// Requests retried.
     pub retries: u64,
-    /// Bytes of text.
+    /// Uncompressed bytes sent, not counting retries.
     pub bytes: u64,
-    /// Real seconds.
+    /// Wall-clock duration in seconds.
     pub seconds: f64,
     /// Acknowledged lines per second.
     pub points_per_second: f64,
-    /// Half of the answers came within this.
+    /// Median request latency.
     pub p50_us: u64,
-    /// 99 of 100 answers came within this.
+    /// 99th percentile of request latency.
     pub p99_us: u64,
-    /// The longest answer.
+    /// Maximum request latency.
     pub max_us: u64,
-    /// The longest time without any acknowledgement.
+    /// Longest interval without a definitive response.
     pub longest_gap_us: u64,
-    /// Rows that the fleet's tables held before the run, where it is verified: of these reading back proves nothing.
+    /// Rows in the fleet's tables before the run, if verification is enabled. Verification proves
+    /// nothing about these rows.
     pub rows_before: Option<u64>,
-    /// What reading back has shown, where asked.
-    pub verdict: Option<Verdict>,
+    /// Verification result, if verification is enabled.
+    pub verdict: Option<VerificationResult>,
 }
 
-/// A run that has ended.
+/// Result of a finished run.
 #[derive(Debug)]
-pub struct Ended {
-    /// What it did.
+pub struct RunOutcome {
+    /// Summary of the run.
     pub report: Report,
-    /// Every line with its answer, for [`verify`](crate::verify::verify).
+    /// Every line and its write outcome, for [`verify`](crate::verify::verify).
     pub ledger: Ledger,
-    /// Why it ended early, if it did.
+    /// The error that ended the run early, if any.
     pub failure: Option<SendError>,
 }

@@ -1,6 +1,7 @@
 //! Reads a fleet's rows back and compares them with the ledger.
 //!
-//! An answer that breaks off, or does not go on, is asked for again, of another server where there is one, for as long as `patience`.
+//! A query whose response is truncated or stalls is retried, on another server if there is one, for
+//! up to `retry_timeout`.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering::Relaxed;
@@ -12,165 +13,187 @@ use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use tokio::time::Instant;
 
-use crate::address::{encode, uri};
-use crate::error::{At, Failed, SendError};
-use crate::kinds::KindName;
-use crate::ledger::{Check, Ledger, Verdict};
+use crate::address::{build_uri, percent_encode};
+use crate::error::{FailureStage, RequestFailure, SendError};
+use crate::kinds::DeviceKind;
+use crate::ledger::{Ledger, VerificationResult, Verifier};
 use crate::read_back::check_line;
 use crate::report::Progress;
-use crate::send::{HttpClient, SendOptions, client};
+use crate::send::{HttpClient, SendOptions, build_client};
 
-/// A question without an answer is asked again after so long.
-const ASK_AGAIN: Duration = Duration::from_millis(200);
-/// A server that is frozen keeps its connections. One that says nothing for so long is left for the next.
-const LONGEST_SILENCE: Duration = Duration::from_secs(60);
+/// Delay before a failed query is retried.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// Time without data after which the next server is tried. A frozen server keeps its connections
+/// open.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How many rows the fleet's tables hold. One that cannot be read, as it is not there, has none.
-pub async fn rows(options: &SendOptions, kinds: &[KindName]) -> Result<u64, SendError> {
-    let mut servers = Servers { was_there: false, ..Servers::of(options, LONGEST_SILENCE)? };
+/// Returns the total number of rows in the fleet's tables. A table that cannot be queried, for
+/// example because it does not exist, counts as empty.
+pub async fn count_rows(options: &SendOptions, kinds: &[DeviceKind]) -> Result<u64, SendError> {
+    let mut servers = FailoverClient { was_reachable: false, ..FailoverClient::new(options, IDLE_TIMEOUT)? };
     let mut rows = 0;
-    for kind in distinct(kinds) {
-        match servers.ask(&format!("SELECT count(*) AS n FROM {kind}")).await {
-            Ok(answer) => {
-                let answer = answer.collect().await.map_err(|e| SendError::ReadBack(e.to_string()))?.to_bytes();
-                let row: serde_json::Value = serde_json::from_slice(&answer).map_err(|e| SendError::ReadBack(e.to_string()))?;
+    for kind in distinct_kinds(kinds) {
+        match servers.query(&format!("SELECT count(*) AS n FROM {kind}")).await {
+            Ok(response) => {
+                let response = response.collect().await.map_err(|e| SendError::ReadBack(e.to_string()))?.to_bytes();
+                let row: serde_json::Value = serde_json::from_slice(&response).map_err(|e| SendError::ReadBack(e.to_string()))?;
                 rows += row["n"].as_u64().unwrap_or(0);
             }
-            Err(SendError::ReadBack(why)) => tracing::debug!(%kind, why, "a table has no rows to count"),
+            Err(SendError::ReadBack(reason)) => tracing::debug!(%kind, reason, "cannot count rows; treating table as empty"),
             Err(error) => return Err(error),
         }
     }
     Ok(rows)
 }
 
-fn distinct(kinds: &[KindName]) -> BTreeSet<KindName> {
+fn distinct_kinds(kinds: &[DeviceKind]) -> BTreeSet<DeviceKind> {
     kinds.iter().copied().collect()
 }
 
-/// Reads every row of the fleet's tables back and compares it with the ledger. The database should hold nothing else.
-pub async fn verify(options: &SendOptions, kinds: &[KindName], ledger: &mut Ledger, progress: &Progress) -> Result<Verdict, SendError> {
-    compare(Servers::of(options, LONGEST_SILENCE)?, kinds, ledger, progress).await
+/// Reads back every row of the fleet's tables and compares it with the ledger. The database should
+/// contain no other data.
+///
+/// # Errors
+///
+/// Fails if no server is reachable, or if a query fails or returns invalid rows.
+pub async fn verify(
+    options: &SendOptions,
+    kinds: &[DeviceKind],
+    ledger: &mut Ledger,
+    progress: &Progress,
+) -> Result<VerificationResult, SendError> {
+    compare(FailoverClient::new(options, IDLE_TIMEOUT)?, kinds, ledger, progress).await
 }
 
-async fn compare(mut servers: Servers<'_>, kinds: &[KindName], ledger: &mut Ledger, progress: &Progress) -> Result<Verdict, SendError> {
-    let mut check = ledger.check();
-    for kind in distinct(kinds) {
-        if !check.expects(kind) {
+async fn compare(
+    mut servers: FailoverClient<'_>,
+    kinds: &[DeviceKind],
+    ledger: &mut Ledger,
+    progress: &Progress,
+) -> Result<VerificationResult, SendError> {
+    let mut verifier = ledger.verifier();
+    for kind in distinct_kinds(kinds) {
+        if !verifier.expects(kind) {
             continue;
         }
-        let mut broken: Option<Instant> = None;
+        let mut first_failure: Option<Instant> = None;
         loop {
-            let answer = servers.ask(&format!("SELECT * FROM {kind}")).await?;
-            let Err(why) = read_table(&mut check, kind, answer, servers.longest_silence, progress).await? else { break };
-            // A node that is killed breaks its answers off: they say so, and are asked for again.
-            if broken.get_or_insert_with(Instant::now).elapsed() > servers.options.patience {
-                return Err(SendError::ReadBack(format!("the answer for {kind} broke off: {why}")));
+            let response = servers.query(&format!("SELECT * FROM {kind}")).await?;
+            let Err(reason) = read_table(&mut verifier, kind, response, servers.idle_timeout, progress).await? else { break };
+            // A node that is killed truncates its responses. Truncation is detectable, so retry the
+            // query.
+            if first_failure.get_or_insert_with(Instant::now).elapsed() > servers.options.retry_timeout {
+                return Err(SendError::ReadBack(format!("response for {kind} was truncated: {reason}")));
             }
-            servers.turn += 1;
-            progress.checked.fetch_sub(check.begin_again(kind), Relaxed);
+            servers.current += 1;
+            progress.verified.fetch_sub(verifier.restart(kind), Relaxed);
         }
     }
-    Ok(check.finish())
+    Ok(verifier.finish())
 }
 
-/// Compares the rows of an answer; what broke it off, if it did.
+/// Compares the rows of one response. The inner error is the reason why the response was truncated.
 async fn read_table(
-    check: &mut Check<'_>,
-    kind: KindName,
+    verifier: &mut Verifier<'_>,
+    kind: DeviceKind,
     mut body: Incoming,
-    longest_silence: Duration,
+    idle_timeout: Duration,
     progress: &Progress,
 ) -> Result<Result<(), String>, SendError> {
-    let mut rest: Vec<u8> = Vec::new();
+    let mut buffer: Vec<u8> = Vec::new();
     loop {
-        let frame = match tokio::time::timeout(longest_silence, body.frame()).await {
+        let frame = match tokio::time::timeout(idle_timeout, body.frame()).await {
             Ok(None) => break,
             Ok(Some(Ok(frame))) => frame,
             Ok(Some(Err(error))) => return Ok(Err(error.to_string())),
-            Err(_) => return Ok(Err(silent(longest_silence))),
+            Err(_) => return Ok(Err(idle_timeout_message(idle_timeout))),
         };
         let Some(data) = frame.data_ref() else { continue };
-        rest.extend_from_slice(data);
-        let whole = rest.iter().rposition(|&b| b == b'\n').map_or(0, |p| p + 1);
+        buffer.extend_from_slice(data);
+        let complete_len = buffer.iter().rposition(|&b| b == b'\n').map_or(0, |p| p + 1);
         let mut rows = 0;
-        for line in rest[..whole].split(|&b| b == b'\n').filter(|l| !l.is_empty()) {
-            check_line(check, kind, line).map_err(SendError::ReadBack)?;
+        for line in buffer[..complete_len].split(|&b| b == b'\n').filter(|l| !l.is_empty()) {
+            check_line(verifier, kind, line).map_err(SendError::ReadBack)?;
             rows += 1;
         }
-        progress.checked.fetch_add(rows, Relaxed);
-        rest.drain(..whole);
+        progress.verified.fetch_add(rows, Relaxed);
+        buffer.drain(..complete_len);
     }
-    if !rest.is_empty() {
-        check_line(check, kind, &rest).map_err(SendError::ReadBack)?;
+    if !buffer.is_empty() {
+        check_line(verifier, kind, &buffer).map_err(SendError::ReadBack)?;
     }
     Ok(Ok(()))
 }
 
-fn silent(longest_silence: Duration) -> String {
-    format!("the server said nothing for {longest_silence:?}")
+fn idle_timeout_message(idle_timeout: Duration) -> String {
+    format!("no data received from the server for {idle_timeout:?}")
 }
 
-/// The servers that are asked, one after the other.
-struct Servers<'a> {
+/// Query client that fails over between servers.
+struct FailoverClient<'a> {
     client: HttpClient,
     options: &'a SendOptions,
     uris: Vec<Uri>,
-    /// Whose turn it is: that of the last one that answered, until it fails.
-    turn: usize,
-    longest_silence: Duration,
-    /// Whether any has ever been reached.
-    was_there: bool,
+    /// Index of the current server. It advances only after a failure.
+    current: usize,
+    idle_timeout: Duration,
+    /// Whether any server has been reachable so far.
+    was_reachable: bool,
 }
 
-impl<'a> Servers<'a> {
-    /// Servers that a fleet has written to.
-    fn of(options: &'a SendOptions, longest_silence: Duration) -> Result<Servers<'a>, SendError> {
-        let path = format!("/sql?db={}&format=jsonl&timeout=3600s", encode(&options.database));
-        let uris = options.urls.iter().map(|url| uri(url, &path)).collect::<Result<_, _>>()?;
-        Ok(Servers { client: client(options), options, uris, turn: 0, longest_silence, was_there: true })
+impl<'a> FailoverClient<'a> {
+    /// Creates a client for servers that the fleet has written to, and that are therefore known to
+    /// have been reachable.
+    fn new(options: &'a SendOptions, idle_timeout: Duration) -> Result<FailoverClient<'a>, SendError> {
+        let path = format!("/sql?db={}&format=jsonl&timeout=3600s", percent_encode(&options.database));
+        let uris = options.urls.iter().map(|url| build_uri(url, &path)).collect::<Result<_, _>>()?;
+        Ok(FailoverClient { client: build_client(options), options, uris, current: 0, idle_timeout, was_reachable: true })
     }
 
-    /// Asks until one answers: each of them once, and on for as long as `patience` if any was there, as it may be on its way back.
-    async fn ask(&mut self, sql: &str) -> Result<Incoming, SendError> {
+    /// Runs `sql`, trying each server once. If any server has been reachable, it may be restarting,
+    /// so retries continue for up to `retry_timeout`.
+    async fn query(&mut self, sql: &str) -> Result<Incoming, SendError> {
         let started = Instant::now();
-        let mut asked = 0;
+        let mut attempts = 0;
         loop {
-            let uri =
-                self.uris.get(self.turn % self.uris.len().max(1)).ok_or_else(|| SendError::ReadBack("no address given".to_owned()))?;
+            let uri = self
+                .uris
+                .get(self.current % self.uris.len().max(1))
+                .ok_or_else(|| SendError::ReadBack("no server URL specified".to_owned()))?;
             let mut request = Request::builder().method(Method::POST).uri(uri).header("content-type", "application/sql");
             if let Some(token) = &self.options.token {
                 request = request.header("authorization", format!("Bearer {token}"));
             }
             let request = request.body(Full::new(Bytes::from(sql.to_owned()))).map_err(|e| SendError::ReadBack(e.to_string()))?;
-            let answered = async {
-                let answer = self.client.request(request).await.map_err(|error| (Failed::of(&error), true))?;
-                let status = answer.status();
+            let attempt = async {
+                let response = self.client.request(request).await.map_err(|error| (RequestFailure::from_client_error(&error), true))?;
+                let status = response.status();
                 if status.is_success() {
-                    return Ok(answer.into_body());
+                    return Ok(response.into_body());
                 }
-                let text = answer.into_body().collect().await.map(|b| b.to_bytes()).unwrap_or_default();
-                let why = format!("{status}: {}", String::from_utf8_lossy(&text));
-                Err((Failed { why, at: At::Answer }, status.is_server_error()))
+                let text = response.into_body().collect().await.map(|b| b.to_bytes()).unwrap_or_default();
+                let reason = format!("{status}: {}", String::from_utf8_lossy(&text));
+                Err((RequestFailure { reason, stage: FailureStage::Response }, status.is_server_error()))
             };
-            let (failed, again) = match tokio::time::timeout(self.longest_silence, answered).await {
+            let (failure, is_retryable) = match tokio::time::timeout(self.idle_timeout, attempt).await {
                 Ok(Ok(body)) => {
-                    self.was_there = true;
+                    self.was_reachable = true;
                     return Ok(body);
                 }
-                Ok(Err(failed)) => failed,
-                Err(_) => (Failed { why: silent(self.longest_silence), at: At::Answer }, true),
+                Ok(Err(failure)) => failure,
+                Err(_) => (RequestFailure { reason: idle_timeout_message(self.idle_timeout), stage: FailureStage::Response }, true),
             };
-            asked += 1;
-            self.was_there |= failed.was_reached();
+            attempts += 1;
+            self.was_reachable |= failure.was_connected();
             let waited = started.elapsed();
-            if !again || (asked >= self.uris.len() && (!self.was_there || waited > self.options.patience)) {
-                return Err(match failed.at {
-                    At::Answer => SendError::ReadBack(failed.why),
-                    At::Connection | At::Certificate(_) => failed.for_good(uri, waited.as_secs()),
+            if !is_retryable || (attempts >= self.uris.len() && (!self.was_reachable || waited > self.options.retry_timeout)) {
+                return Err(match failure.stage {
+                    FailureStage::Response => SendError::ReadBack(failure.reason),
+                    FailureStage::Connection | FailureStage::Certificate(_) => failure.into_fatal(uri, waited.as_secs()),
                 });
             }
-            self.turn += 1;
-            tokio::time::sleep(ASK_AGAIN).await;
+            self.current += 1;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 }
@@ -181,21 +204,24 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::fleet::Sent;
+    use crate::fleet::PointInfo;
     use crate::line::cell_hash;
     use crate::send::tests::options;
 
-    /// The address of a server that answers every request with this text, and then neither goes on nor hangs up.
-    async fn server(answer: String) -> String {
+    /// Starts a server that responds to every request with `response` and then stalls without
+    /// closing the connection. Returns its URL.
+    async fn server(response: String) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         tokio::spawn(async move {
-            let mut open = Vec::new();
+            let mut connections = Vec::new();
             loop {
                 let (mut client, _) = listener.accept().await.unwrap();
-                // Whoever waited too long has gone.
-                if client.read(&mut [0; 4096]).await.is_ok_and(|read| read > 0) && client.write_all(answer.as_bytes()).await.is_ok() {
-                    open.push(client);
+                // The client may have timed out and disconnected.
+                if client.read(&mut [0; 4096]).await.is_ok_and(|bytes_read| bytes_read > 0)
+                    && client.write_all(response.as_bytes()).await.is_ok()
+                {
+                    connections.push(client);
                 }
             }
         });
@@ -203,32 +229,32 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_server_that_is_frozen_is_left_for_the_next() {
+    async fn frozen_server_fails_over_to_the_next() {
         let row = "{\"device_id\":\"phone-0\",\"time\":\"1970-01-01T00:00:00.000000001Z\"}\n";
-        let answer = |rows: usize| format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{row}", rows * row.len());
-        let urls = vec![server(String::new()).await, server(answer(2)).await, server(answer(1)).await];
-        let options = SendOptions { urls, patience: Duration::from_secs(60), ..options() };
+        let response = |rows: usize| format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{row}", rows * row.len());
+        let urls = vec![server(String::new()).await, server(response(2)).await, server(response(1)).await];
+        let options = SendOptions { urls, retry_timeout: Duration::from_secs(60), ..options() };
         let mut ledger = Ledger::default();
-        ledger.sent(Sent { kind: KindName::Phone, device: 0, time_ns: 1, hash: cell_hash("device_id", b"phone-0") });
-        let servers = Servers::of(&options, Duration::from_millis(100)).unwrap();
-        let verdict = compare(servers, &[KindName::Phone], &mut ledger, &Progress::default()).await.unwrap();
-        assert_eq!(verdict, Verdict { rows: 1, ..Verdict::default() });
+        ledger.record(PointInfo { kind: DeviceKind::Phone, device: 0, time_ns: 1, hash: cell_hash("device_id", b"phone-0") });
+        let servers = FailoverClient::new(&options, Duration::from_millis(100)).unwrap();
+        let result = compare(servers, &[DeviceKind::Phone], &mut ledger, &Progress::default()).await.unwrap();
+        assert_eq!(result, VerificationResult { rows: 1, ..VerificationResult::default() });
     }
 
     #[tokio::test]
-    async fn a_server_that_is_gone_when_it_is_read_back_is_out_of_reach() {
+    async fn server_lost_before_verification_is_reported_unreachable() {
         let mut ledger = Ledger::default();
-        ledger.sent(Sent { kind: KindName::Phone, device: 0, time_ns: 1, hash: 1 });
-        // Port 1 is never listened on by users' programs.
-        let gone = SendOptions { urls: vec!["http://127.0.0.1:1".to_owned()], ..options() };
-        let read = verify(&gone, &[KindName::Phone], &mut ledger, &Progress::default()).await;
-        assert!(matches!(read, Err(SendError::Unreachable { .. })), "{read:?}");
+        ledger.record(PointInfo { kind: DeviceKind::Phone, device: 0, time_ns: 1, hash: 1 });
+        // Port 1 is privileged, so no user program listens on it.
+        let unreachable = SendOptions { urls: vec!["http://127.0.0.1:1".to_owned()], ..options() };
+        let result = verify(&unreachable, &[DeviceKind::Phone], &mut ledger, &Progress::default()).await;
+        assert!(matches!(result, Err(SendError::Unreachable { .. })), "{result:?}");
     }
 
     #[tokio::test]
-    async fn servers_that_never_were_there_are_asked_once_for_their_rows() {
+    async fn row_count_tries_each_unreachable_server_once() {
         let urls = vec!["http://127.0.0.1:1".to_owned(), "http://127.0.0.1:2".to_owned()];
-        let counted = rows(&SendOptions { urls, patience: Duration::from_secs(5), ..options() }, &[KindName::Phone]).await;
-        assert!(matches!(counted, Err(SendError::Unreachable { seconds: 0, .. })), "{counted:?}");
+        let result = count_rows(&SendOptions { urls, retry_timeout: Duration::from_secs(5), ..options() }, &[DeviceKind::Phone]).await;
+        assert!(matches!(result, Err(SendError::Unreachable { seconds: 0, .. })), "{result:?}");
     }
 }

@@ -1,4 +1,5 @@
-//! How fast six flushed files of a fleet become one rich file, read back and verified.
+//! Benchmarks compacting six flushed files into one highly compressed file, including read-back
+//! verification.
 
 mod fleet;
 
@@ -6,39 +7,39 @@ use divan::Bencher;
 use divan::counter::ItemsCount;
 use model::Timestamp;
 use storage::HashRange;
-use storage::compaction::{Eagerness, compact, plan};
-use storage::parquet_file::Effort;
+use storage::compaction::{CompactionMode, compact, pick_compaction};
+use storage::parquet_file::EncodingProfile;
 
-/// Files that one compaction merges.
-const PARTS: usize = 6;
-/// Rows of each device in each of them.
+/// Number of input files.
+const INPUT_FILES: usize = 6;
+/// Rows per device in each input file.
 const ROWS_PER_DEVICE: usize = 12;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() {
-    let (place, metas) = flushed();
-    let edit = run(&place, &metas);
+    let (fixture, metas) = write_inputs();
+    let edit = run_compaction(&fixture, &metas);
     let output = &edit.files()[0];
-    println!("{PARTS} files -> 1: {:.2} bytes a row, {} rows", output.bytes as f64 / output.rows as f64, output.rows);
+    println!("{INPUT_FILES} files -> 1: {:.2} bytes per row, {} rows", output.bytes as f64 / output.rows as f64, output.rows);
     divan::main();
 }
 
-fn flushed() -> (fleet::Place, Vec<storage::manifest::FileMeta>) {
-    let place = fleet::Place::new();
-    let metas = (0..PARTS).map(|part| place.write(&fleet::Fleet::new(part, ROWS_PER_DEVICE), Effort::Cheap)).collect();
-    (place, metas)
+fn write_inputs() -> (fleet::FileFixture, Vec<storage::manifest::FileMeta>) {
+    let fixture = fleet::FileFixture::new();
+    let metas = (0..INPUT_FILES).map(|part| fixture.write(&fleet::Fleet::new(part, ROWS_PER_DEVICE), EncodingProfile::Fast)).collect();
+    (fixture, metas)
 }
 
-fn run(place: &fleet::Place, metas: &[storage::manifest::FileMeta]) -> storage::manifest::ManifestEdit {
-    let plan = plan(metas, &Default::default(), &HashRange::default(), None, Eagerness::WhenItPays, &Default::default())
-        .expect("six neighbours of one size");
-    compact(&place.files, &plan, "default".into(), &fleet::table(), Timestamp(i64::MIN), HashRange::default()).expect("a verified file")
+fn run_compaction(fixture: &fleet::FileFixture, metas: &[storage::manifest::FileMeta]) -> storage::manifest::ManifestEdit {
+    let plan = pick_compaction(metas, &Default::default(), &HashRange::default(), None, CompactionMode::Incremental, &Default::default())
+        .expect("six adjacent files of equal size are compacted");
+    compact(&fixture.files, &plan, "default".into(), &fleet::table(), Timestamp(i64::MIN), HashRange::default()).expect("compact")
 }
 
 #[divan::bench(sample_count = 5, sample_size = 1)]
-fn merge_six(bencher: Bencher) {
-    let (place, metas) = flushed();
-    bencher.counter(ItemsCount::new(PARTS * ROWS_PER_DEVICE * fleet::DEVICES)).bench_local(|| run(&place, &metas));
+fn compact_six_files(bencher: Bencher) {
+    let (fixture, metas) = write_inputs();
+    bencher.counter(ItemsCount::new(INPUT_FILES * ROWS_PER_DEVICE * fleet::DEVICES)).bench_local(|| run_compaction(&fixture, &metas));
 }

@@ -1,30 +1,30 @@
-//! How fast sorted rows of a fleet become a verified, synced Parquet file, and how many bytes they take.
+//! Benchmarks writing sorted rows to a verified, synced Parquet file, and reports the file size.
 //!
-//! 10,000 devices, ten fields each: six floats that walk with two or four decimals, three integers, a boolean. Bytes a row
-//! are printed first; divan's items are rows.
+//! The data has 10,000 devices with ten fields each: six random-walk floats with two or four
+//! decimals, three integers and a boolean. Bytes per row are printed first. Divan's items are rows.
 
 mod fleet;
 
 use divan::Bencher;
 use divan::counter::ItemsCount;
-use storage::parquet_file::Effort;
+use storage::parquet_file::EncodingProfile;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() {
-    for effort in [Effort::Cheap, Effort::Rich] {
+    for effort in [EncodingProfile::Fast, EncodingProfile::Compact] {
         let fleet = fleet::Fleet::new(0, fleet::ROWS_PER_DEVICE);
-        let place = fleet::Place::new();
-        let meta = place.write(&fleet, effort);
-        println!("{effort:?}: {:.2} bytes a row, {} rows", meta.bytes as f64 / meta.rows as f64, meta.rows);
+        let fixture = fleet::FileFixture::new();
+        let meta = fixture.write(&fleet, effort);
+        println!("{effort:?}: {:.2} bytes per row, {} rows", meta.bytes as f64 / meta.rows as f64, meta.rows);
     }
     divan::main();
 }
 
-#[divan::bench(args = [Effort::Cheap, Effort::Rich], sample_count = 5, sample_size = 1)]
-fn write(bencher: Bencher, effort: Effort) {
+#[divan::bench(args = [EncodingProfile::Fast, EncodingProfile::Compact], sample_count = 5, sample_size = 1)]
+fn write(bencher: Bencher, effort: EncodingProfile) {
     let fleet = fleet::Fleet::new(0, fleet::ROWS_PER_DEVICE);
-    let place = fleet::Place::new();
-    bencher.counter(ItemsCount::new(fleet.rows())).bench_local(|| place.write(&fleet, effort));
+    let fixture = fleet::FileFixture::new();
+    bencher.counter(ItemsCount::new(fleet.rows())).bench_local(|| fixture.write(&fleet, effort));
 }

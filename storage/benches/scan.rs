@@ -1,4 +1,4 @@
-//! How fast a shard's rows are read from files and memtable together; divan's items are rows of ten fields.
+//! Benchmarks scanning a shard's files and memtable together. Divan's items are rows of ten fields.
 
 mod shard;
 
@@ -15,50 +15,50 @@ fn main() {
     divan::main();
 }
 
-/// Files of `parts`, each the rounds after those of the one before.
-fn in_turn(parts: usize) -> shard::Place {
-    let mut place = shard::Place::new();
+/// Creates a shard with `parts` files that cover consecutive time ranges.
+fn shard_with_consecutive_files(parts: usize) -> shard::ShardFixture {
+    let mut fixture = shard::ShardFixture::new();
     for part in 0..parts {
-        shard::entries(part * ROUNDS, ROUNDS).iter().for_each(|entry| place.apply(entry));
-        place.flush();
+        shard::entries(part * ROUNDS, ROUNDS).iter().for_each(|entry| fixture.apply(entry));
+        fixture.flush();
     }
-    place
+    fixture
 }
 
 #[divan::bench(sample_count = 5, sample_size = 1)]
 fn one_file_everything(bencher: Bencher) {
-    let place = in_turn(1);
-    let request = shard::everything();
-    bencher.counter(ItemsCount::new(ROWS)).bench_local(|| assert_eq!(place.read(&request), ROWS));
+    let fixture = shard_with_consecutive_files(1);
+    let request = shard::full_scan();
+    bencher.counter(ItemsCount::new(ROWS)).bench_local(|| assert_eq!(fixture.count_rows(&request), ROWS));
 }
 
 #[divan::bench(sample_count = 5, sample_size = 1)]
 fn one_file_one_field(bencher: Bencher) {
-    let place = in_turn(1);
-    let request = shard::one_field();
-    bencher.counter(ItemsCount::new(ROWS)).bench_local(|| assert_eq!(place.read(&request), ROWS));
+    let fixture = shard_with_consecutive_files(1);
+    let request = shard::one_field_scan();
+    bencher.counter(ItemsCount::new(ROWS)).bench_local(|| assert_eq!(fixture.count_rows(&request), ROWS));
 }
 
-/// Every series lies in every file, no row in two: runs of 25 rows are copied whole.
+/// Every series is in every file but no row is duplicated, so runs of 25 rows are copied in bulk.
 #[divan::bench(sample_count = 5, sample_size = 1)]
-fn four_files_in_turn_everything(bencher: Bencher) {
-    let place = in_turn(4);
-    let request = shard::everything();
-    bencher.counter(ItemsCount::new(4 * ROWS)).bench_local(|| assert_eq!(place.read(&request), 4 * ROWS));
+fn four_consecutive_files_everything(bencher: Bencher) {
+    let fixture = shard_with_consecutive_files(4);
+    let request = shard::full_scan();
+    bencher.counter(ItemsCount::new(4 * ROWS)).bench_local(|| assert_eq!(fixture.count_rows(&request), 4 * ROWS));
 }
 
 #[divan::bench(sample_count = 5, sample_size = 1)]
-fn four_files_in_turn_one_field(bencher: Bencher) {
-    let place = in_turn(4);
-    let request = shard::one_field();
-    bencher.counter(ItemsCount::new(4 * ROWS)).bench_local(|| assert_eq!(place.read(&request), 4 * ROWS));
+fn four_consecutive_files_one_field(bencher: Bencher) {
+    let fixture = shard_with_consecutive_files(4);
+    let request = shard::one_field_scan();
+    bencher.counter(ItemsCount::new(4 * ROWS)).bench_local(|| assert_eq!(fixture.count_rows(&request), 4 * ROWS));
 }
 
-/// Every row stands in the file and in the memtable: each is merged field by field.
+/// Every row is in both the file and the memtable, so each is merged field by field.
 #[divan::bench(sample_count = 5, sample_size = 1)]
 fn file_overwritten_by_memtable(bencher: Bencher) {
-    let mut place = in_turn(1);
-    shard::entries(0, ROUNDS).iter().for_each(|entry| place.apply(entry));
-    let request = shard::everything();
-    bencher.counter(ItemsCount::new(2 * ROWS)).bench_local(|| assert_eq!(place.read(&request), ROWS));
+    let mut fixture = shard_with_consecutive_files(1);
+    shard::entries(0, ROUNDS).iter().for_each(|entry| fixture.apply(entry));
+    let request = shard::full_scan();
+    bencher.counter(ItemsCount::new(2 * ROWS)).bench_local(|| assert_eq!(fixture.count_rows(&request), ROWS));
 }

@@ -1,57 +1,58 @@
-//! Reads bytes from front to back. What is missing is an error that says what it was and where; foreign bytes never panic.
+//! Sequential decoding of a byte slice. Truncated or malformed input yields an error with the field
+//! name and offset, never a panic.
 
 use model::DecodeError;
 
-/// Bytes, and how far they were read.
-pub(crate) struct Cursor<'a> {
+/// A byte slice and the current read offset.
+pub(crate) struct ByteReader<'a> {
     pub(crate) bytes: &'a [u8],
-    pub(crate) at: usize,
+    pub(crate) offset: usize,
 }
 
-impl<'a> Cursor<'a> {
-    /// Begins at the first byte.
-    pub(crate) fn new(bytes: &'a [u8]) -> Cursor<'a> {
-        Cursor { bytes, at: 0 }
+impl<'a> ByteReader<'a> {
+    pub(crate) fn new(bytes: &'a [u8]) -> ByteReader<'a> {
+        ByteReader { bytes, offset: 0 }
     }
 
-    /// The next `N` bytes, which are `what`.
-    pub(crate) fn take<const N: usize>(&mut self, what: &'static str) -> Result<[u8; N], DecodeError> {
-        let taken = self.bytes.get(self.at..self.at + N).ok_or(DecodeError { what, at: self.at })?;
-        self.at += N;
-        Ok(taken.try_into().expect("as long as asked"))
+    /// Reads the next `N` bytes. `field` names them in the error.
+    pub(crate) fn take<const N: usize>(&mut self, field: &'static str) -> Result<[u8; N], DecodeError> {
+        let bytes = self.bytes.get(self.offset..self.offset + N).ok_or(DecodeError { element: field, offset: self.offset })?;
+        self.offset += N;
+        Ok(bytes.try_into().expect("the slice has N bytes"))
     }
 
-    /// The next number of as many bytes as it needs ([`push_varint`]), which is `what`.
-    pub(crate) fn varint(&mut self, what: &'static str) -> Result<u64, DecodeError> {
-        let begin = self.at;
-        let mut number = 0;
+    /// Reads a varint written by [`push_varint`]. `field` names it in the error.
+    pub(crate) fn varint(&mut self, field: &'static str) -> Result<u64, DecodeError> {
+        let start = self.offset;
+        let mut value = 0;
         for shift in (0..u64::BITS).step_by(7) {
-            let [byte] = self.take(what)?;
+            let [byte] = self.take(field)?;
             let bits = u64::from(byte & 0x7f);
             if bits << shift >> shift != bits {
                 break;
             }
-            number |= bits << shift;
+            value |= bits << shift;
             if byte < 0x80 {
-                return Ok(number);
+                return Ok(value);
             }
         }
-        Err(DecodeError { what, at: begin })
+        Err(DecodeError { element: field, offset: start })
     }
 
-    /// Refuses bytes that are left.
-    pub(crate) fn end(&self, what: &'static str) -> Result<(), DecodeError> {
-        if self.at == self.bytes.len() { Ok(()) } else { Err(DecodeError { what, at: self.at }) }
+    /// Fails if unread bytes remain.
+    pub(crate) fn expect_end(&self, field: &'static str) -> Result<(), DecodeError> {
+        if self.offset == self.bytes.len() { Ok(()) } else { Err(DecodeError { element: field, offset: self.offset }) }
     }
 }
 
-/// Appends a number in groups of seven bits, lowest first; all bytes but the last have their highest bit set (LEB128).
-pub(crate) fn push_varint(out: &mut Vec<u8>, mut number: u64) {
-    while number >= 0x80 {
-        out.push(number as u8 | 0x80);
-        number >>= 7;
+/// Appends `value` as an unsigned LEB128 varint: seven bits per byte, least significant first, with
+/// the high bit set on all bytes but the last.
+pub(crate) fn push_varint(out: &mut Vec<u8>, mut value: u64) {
+    while value >= 0x80 {
+        out.push(value as u8 | 0x80);
+        value >>= 7;
     }
-    out.push(number as u8);
+    out.push(value as u8);
 }
 
 #[cfg(test)]
@@ -62,23 +63,23 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_varint_comes_back(number: u64, shift in 0u32..64) {
-            let number = number >> shift;
+        fn varint_round_trips(value: u64, shift in 0u32..64) {
+            let value = value >> shift;
             let mut bytes = Vec::new();
-            push_varint(&mut bytes, number);
-            let mut r = Cursor::new(&bytes);
-            prop_assert_eq!(r.varint("a number"), Ok(number));
-            prop_assert!(r.end("its end").is_ok());
-            prop_assert!(Cursor::new(&bytes[..bytes.len() - 1]).varint("a number").is_err());
+            push_varint(&mut bytes, value);
+            let mut reader = ByteReader::new(&bytes);
+            prop_assert_eq!(reader.varint("a number"), Ok(value));
+            prop_assert!(reader.expect_end("its end").is_ok());
+            prop_assert!(ByteReader::new(&bytes[..bytes.len() - 1]).varint("a number").is_err());
         }
     }
 
     #[test]
-    fn a_varint_of_more_than_64_bits_is_refused() {
+    fn varint_longer_than_64_bits_is_rejected() {
         for last in [2, 0x80] {
             let mut bytes = [0xff; 11];
             bytes[9] = last;
-            assert_eq!(Cursor::new(&bytes).varint("a number"), Err(DecodeError { what: "a number", at: 0 }));
+            assert_eq!(ByteReader::new(&bytes).varint("a number"), Err(DecodeError { element: "a number", offset: 0 }));
         }
     }
 }

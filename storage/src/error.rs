@@ -1,4 +1,4 @@
-//! What goes wrong on disk, with the nouns that an operator needs.
+//! Storage errors. Each names the file, shard or log index involved.
 
 use std::io;
 use std::path::PathBuf;
@@ -6,166 +6,170 @@ use std::path::PathBuf;
 use model::{ErrorKind, ShardId};
 use thiserror::Error;
 
-/// An error of this crate; [`kind`](Error::kind) tells what can be done about it.
+/// A storage error. [`kind`](Error::kind) classifies it for the caller.
 #[derive(Debug, Error)]
 pub enum Error {
-    /// The file system refused.
-    #[error("could not {doing} {}: {source}", path.display())]
+    /// A file system operation failed.
+    #[error("could not {operation} {}: {source}", path.display())]
     Io {
-        /// What was tried, as an infinitive: `open`, `read`, `rename`.
-        doing: &'static str,
-        /// The file or folder.
+        /// The operation as a verb: `open`, `read`, `rename`.
+        operation: &'static str,
+        /// The file or directory.
         path: PathBuf,
-        /// The system's reason.
+        /// The OS error.
         source: io::Error,
     },
-    /// There is no room; nothing was damaged and the same request succeeds when there is room again.
-    #[error("the disk of {} is full: free some space (or inodes: df -i), writes go on by themselves", path.display())]
+    /// The disk is full. Nothing was corrupted, and the same request succeeds once space is
+    /// available.
+    #[error("disk full while writing {}: free some space (or inodes: df -i); writes resume automatically", path.display())]
     DiskFull {
-        /// The file that did not fit.
+        /// The file that could not be written.
         path: PathBuf,
     },
-    /// A sync of the log or the hard state failed: what is on disk is unknown, so the process must stop.
-    #[error("could not sync {}: {source}; the replica stops, start it again to recover from what is on disk", path.display())]
+    /// A sync of the WAL or the hard state failed. The contents on disk are unknown, so the process
+    /// must exit.
+    #[error("could not sync {}: {source}; the replica is stopping, restart it to recover from disk", path.display())]
     SyncFailed {
         /// The file.
         path: PathBuf,
-        /// The system's reason.
+        /// The OS error.
         source: io::Error,
     },
-    /// Bytes that were written are not there any more as they were written.
-    #[error("{} is damaged at byte {at}: {what}; it is not served, restore it from a replica or a backup", path.display())]
+    /// Stored data is corrupt.
+    #[error("corruption in {} at byte {offset}: {reason}; the file is not served, restore it from a replica or a backup", path.display())]
     Corrupt {
-        /// The damaged file.
+        /// The corrupt file.
         path: PathBuf,
-        /// Where.
-        at: u64,
-        /// What does not fit.
-        what: String,
+        /// Byte offset of the corruption.
+        offset: u64,
+        /// The check that failed.
+        reason: String,
     },
-    /// A file is damaged, and a whole one is on its way to its place.
-    #[error("{} is damaged at byte {at}: {what}; it is being replaced by a whole one, try again in a moment", path.display())]
+    /// A file is corrupt and is being replaced with an intact copy.
+    #[error("corruption in {} at byte {offset}: {reason}; the file is being replaced with an intact copy, retry shortly", path.display())]
     Repairing {
-        /// The damaged file.
+        /// The corrupt file.
         path: PathBuf,
-        /// Where.
-        at: u64,
-        /// What does not fit.
-        what: String,
+        /// Byte offset of the corruption.
+        offset: u64,
+        /// The check that failed.
+        reason: String,
     },
-    /// A file of a version that this program does not know.
-    #[error("{} has format {found}, this program knows up to {known}: start a newer alluvium", path.display())]
+    /// A file has a format version that this binary does not support.
+    #[error("unsupported format in {}: found version {found}, this binary supports up to {supported}; upgrade alluvium", path.display())]
     NewerFormat {
         /// The file.
         path: PathBuf,
-        /// Its format number.
+        /// The file's format version.
         found: u32,
-        /// The newest format that this program reads.
-        known: u32,
+        /// The newest format version that this binary reads.
+        supported: u32,
     },
-    /// Another process has the data directory.
+    /// Another process has locked the data directory.
     #[error("{} is in use by another process: stop it, or choose another --data-dir", path.display())]
     InUse {
         /// The data directory.
         path: PathBuf,
     },
-    /// An entry of the log that does not decode: our own mistake or a foreign peer's.
-    #[error("entry {index} of the log does not decode: {source}")]
-    BadEntry {
-        /// Its log index.
+    /// A log entry cannot be decoded, because of a bug or an incompatible peer.
+    #[error("could not decode log entry {index}: {source}")]
+    InvalidEntry {
+        /// The entry's log index.
         index: u64,
-        /// Where it breaks.
+        /// The decoding error.
         source: model::DecodeError,
     },
-    /// Arrow or Parquet refused.
-    #[error("could not {doing} {}: {message}", path.display())]
+    /// The Arrow or Parquet library returned an error.
+    #[error("could not {operation} {}: {message}", path.display())]
     Parquet {
-        /// What was tried.
-        doing: &'static str,
+        /// The operation as a verb.
+        operation: &'static str,
         /// The file.
         path: PathBuf,
-        /// The library's reason.
+        /// The library's error message.
         message: String,
     },
-    /// A question was planned with an older schema than rows have that it would meet: plan it again.
-    #[error("table '{table}' {} by now and was asked with schema version {asked}: ask again", became(*newest))]
+    /// The query was planned with an older schema than some of the rows it would read, and must be
+    /// planned again.
+    #[error("stale schema: table '{table}' {}, but the request used schema version {planned}; retry the request", describe_schema(*newest))]
     StaleSchema {
         /// The table.
         table: std::sync::Arc<str>,
-        /// The version that the question was planned with.
-        asked: u32,
-        /// The highest version that a row was written with; `None`: the table was dropped.
+        /// The schema version that the query was planned with.
+        planned: u32,
+        /// The highest schema version of any stored row, or `None` if the table was dropped.
         newest: Option<u32>,
     },
-    /// This replica lacks files that its manifest names.
-    #[error("shard {shard} is {edits} edits behind: it neither flushes nor compacts before it has the files that they name")]
+    /// This replica is missing files that its manifest references.
+    #[error("shard {shard} is {edits} manifest edits behind: it cannot flush or compact until it has fetched the missing files")]
     Behind {
         /// The shard.
         shard: ShardId,
-        /// Edits that are not in effect.
+        /// Number of edits that have not taken effect locally.
         edits: u64,
     },
-    /// A part of the shard is on its way to a shard of its own.
-    #[error("shard {shard} is being split and compacts nothing meanwhile: try again in a moment")]
+    /// A split of the shard is in progress.
+    #[error("shard {shard} is being split and cannot be compacted: retry shortly")]
     Splitting {
         /// The shard.
         shard: ShardId,
     },
-    /// A snapshot names files that were not received.
-    #[error("shard {shard} lacks {files} files of a snapshot, the first is {first}: receive them first")]
+    /// A snapshot references files that have not been received.
+    #[error("shard {shard} is missing {files} files of a snapshot, starting with {first}: fetch them first")]
     MissingFiles {
         /// The shard.
         shard: ShardId,
-        /// How many.
+        /// Number of missing files.
         files: usize,
-        /// Path of the first below the shard's folder.
+        /// Path of the first missing file, relative to the shard directory.
         first: String,
     },
-    /// A file is asked for that is not named, or not any more.
-    #[error("shard {shard} has no file {path}, or not any more: ask for its files again")]
+    /// The requested file is not, or no longer, part of the shard.
+    #[error("file {path} not found in shard {shard}: request the current file list")]
     NoSuchFile {
         /// The shard.
         shard: ShardId,
-        /// Its path below the shard's folder.
+        /// The path, relative to the shard directory.
         path: String,
     },
-    /// Bytes that came from elsewhere are not what they should be; nothing was changed.
-    #[error("{what} does not fit: {why}")]
-    Unfit {
-        /// What came.
-        what: String,
-        /// What is wrong with it.
-        why: String,
+    /// A received file or snapshot failed validation. Nothing was changed.
+    #[error("rejected {resource}: {reason}")]
+    ValidationFailed {
+        /// The file or snapshot that was received.
+        resource: String,
+        /// The check that failed.
+        reason: String,
     },
-    /// It was closed: its replica has left this node, the node ends, or nobody waits for it any more.
-    #[error("{what} was closed")]
+    /// The operation was aborted because the replica was removed, the node is shutting down, or the
+    /// caller cancelled it.
+    #[error("{resource} was closed")]
     Closed {
-        /// The log or scan.
-        what: String,
+        /// The WAL or scan.
+        resource: String,
     },
-    /// The shard or log has stopped after an earlier error.
-    #[error("{what} has stopped: {why}")]
+    /// The shard or WAL has stopped because of an earlier error.
+    #[error("{resource} has stopped: {reason}")]
     Stopped {
-        /// The shard or log.
-        what: String,
-        /// The first error.
-        why: String,
+        /// The shard or WAL.
+        resource: String,
+        /// The original error.
+        reason: String,
     },
 }
 
-/// What a table's schema is by now.
-fn became(newest: Option<u32>) -> String {
-    newest.map_or_else(|| "is dropped".to_owned(), |version| format!("has schema version {version}"))
+/// Describes a table's current schema for [`Error::StaleSchema`].
+fn describe_schema(newest: Option<u32>) -> String {
+    newest.map_or_else(|| "was dropped".to_owned(), |version| format!("now has schema version {version}"))
 }
 
-/// Too many open files, of the process or the machine, or no memory for another.
-fn is_out_of_handles(error: &io::Error) -> bool {
+/// Returns whether the process or the system is out of file descriptors, or of memory for one.
+fn is_fd_exhaustion(error: &io::Error) -> bool {
     use rustix::io::Errno;
     matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM))
 }
 
 impl Error {
-    /// What the one who gets it can do about it.
+    /// Classifies the error as retryable or internal.
     pub fn kind(&self) -> ErrorKind {
         match self {
             Error::DiskFull { .. }
@@ -175,19 +179,19 @@ impl Error {
             | Error::Splitting { .. }
             | Error::MissingFiles { .. }
             | Error::NoSuchFile { .. }
-            | Error::Unfit { .. } => ErrorKind::TryAgain,
-            // The process has no more of what the system gives, not the disk: that passes.
-            Error::Io { source, .. } if is_out_of_handles(source) => ErrorKind::TryAgain,
-            _ => ErrorKind::Broken,
+            | Error::ValidationFailed { .. } => ErrorKind::Unavailable,
+            // Descriptor exhaustion is transient and does not indicate a disk fault.
+            Error::Io { source, .. } if is_fd_exhaustion(source) => ErrorKind::Unavailable,
+            _ => ErrorKind::Internal,
         }
     }
 
     /// Wraps an `io::Error`; a full disk becomes [`Error::DiskFull`].
-    pub fn io(doing: &'static str, path: impl Into<PathBuf>, source: io::Error) -> Error {
+    pub fn io(operation: &'static str, path: impl Into<PathBuf>, source: io::Error) -> Error {
         let path = path.into();
         match source.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => Error::DiskFull { path },
-            _ => Error::Io { doing, path, source },
+            _ => Error::Io { operation, path, source },
         }
     }
 }

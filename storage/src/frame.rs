@@ -1,11 +1,12 @@
-//! The frame around a body that is written whole: manifest and snapshot.
+//! Checksummed framing for the manifest and for snapshots.
 //!
 //! ```text
-//! framed = | magic, 8 bytes | format u32 | 0 u32 | body length u64 | xxh3-64 of everything else u64 | body |   little-endian
+//! framed = | magic, 8 bytes | format u32 | 0 u32 | body length u64 |
+//!          | xxh3-64 of everything else u64 | body |                    little-endian
 //! ```
 //!
-//! The frame is the same in every format to come, so a whole file of a newer one is told from a damaged one: the checksum is
-//! looked at first, then the number.
+//! The frame layout is fixed across format versions. The checksum is verified before the version,
+//! so an intact file of a newer format is distinguished from a corrupt one.
 
 use std::path::Path;
 
@@ -13,66 +14,66 @@ use xxhash_rust::xxh3::Xxh3;
 
 use crate::{Error, Result};
 
-/// Bytes before the body.
+/// Size of the frame header in bytes.
 pub(crate) const HEADER_BYTES: usize = 32;
 
-/// What is framed, and the newest format that this program knows; it reads those before, too.
+/// The type of a framed file and its current format version. Older versions are also read.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Kind {
+pub(crate) struct FrameKind {
     pub(crate) magic: &'static [u8; 8],
     pub(crate) format: u32,
-    /// For errors: `a manifest`.
+    /// The name used in errors, such as `a manifest`.
     pub(crate) name: &'static str,
 }
 
-/// The body in its frame.
-pub(crate) fn encode(kind: Kind, body: &[u8]) -> Vec<u8> {
+/// Returns `body` with a frame header prepended.
+pub(crate) fn encode(kind: FrameKind, body: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(HEADER_BYTES + body.len());
     bytes.extend_from_slice(kind.magic);
     bytes.extend_from_slice(&kind.format.to_le_bytes());
     bytes.extend_from_slice(&0u32.to_le_bytes());
     bytes.extend_from_slice(&(body.len() as u64).to_le_bytes());
-    let sum = checksum(&bytes, body);
-    bytes.extend_from_slice(&sum.to_le_bytes());
+    let digest = checksum(&bytes, body);
+    bytes.extend_from_slice(&digest.to_le_bytes());
     bytes.extend_from_slice(body);
     bytes
 }
 
-/// The body, if all bytes are as they were written; `path` is for the error.
-pub(crate) fn decode<'a>(kind: Kind, path: &Path, bytes: &'a [u8]) -> Result<&'a [u8]> {
-    let corrupt = |at: usize, what: String| Error::Corrupt { path: path.to_owned(), at: at as u64, what };
+/// Validates the frame and returns the body. `path` is used only in errors.
+pub(crate) fn decode<'a>(kind: FrameKind, path: &Path, bytes: &'a [u8]) -> Result<&'a [u8]> {
+    let corrupt = |offset: usize, reason: String| Error::Corrupt { path: path.to_owned(), offset: offset as u64, reason };
     if bytes.len() < HEADER_BYTES {
-        return Err(corrupt(bytes.len(), "the header is cut short".to_owned()));
+        return Err(corrupt(bytes.len(), "truncated header".to_owned()));
     }
-    let (head, body) = bytes.split_at(HEADER_BYTES);
-    if &head[..8] != kind.magic {
-        return Err(corrupt(0, format!("this is not {}", kind.name)));
+    let (header, body) = bytes.split_at(HEADER_BYTES);
+    if &header[..8] != kind.magic {
+        return Err(corrupt(0, format!("bad magic number: not {}", kind.name)));
     }
-    let length = u64::from_le_bytes(head[16..24].try_into().expect("eight bytes"));
+    let length = u64::from_le_bytes(header[16..24].try_into().expect("eight bytes"));
     if length != body.len() as u64 {
-        return Err(corrupt(16, format!("the body has {} bytes and should have {length}", body.len())));
+        return Err(corrupt(16, format!("body has {} bytes, expected {length}", body.len())));
     }
-    if checksum(&head[..24], body).to_le_bytes() != head[24..] {
-        return Err(corrupt(24, "the checksum does not match".to_owned()));
+    if checksum(&header[..24], body).to_le_bytes() != header[24..] {
+        return Err(corrupt(24, "checksum mismatch".to_owned()));
     }
-    let format = u32::from_le_bytes(head[8..12].try_into().expect("four bytes"));
+    let format = u32::from_le_bytes(header[8..12].try_into().expect("four bytes"));
     if !(1..=kind.format).contains(&format) {
-        return Err(Error::NewerFormat { path: path.to_owned(), found: format, known: kind.format });
+        return Err(Error::NewerFormat { path: path.to_owned(), found: format, supported: kind.format });
     }
     Ok(body)
 }
 
-fn checksum(head: &[u8], body: &[u8]) -> u64 {
+fn checksum(header: &[u8], body: &[u8]) -> u64 {
     let mut hash = Xxh3::new();
-    hash.update(head);
+    hash.update(header);
     hash.update(body);
     hash.digest()
 }
 
-/// For tests: gives framed bytes another format number, and the checksum that goes with it.
+/// Overwrites the format version of a frame and updates its checksum.
 #[cfg(test)]
 pub(crate) fn set_format(bytes: &mut [u8], format: u32) {
     bytes[8..12].copy_from_slice(&format.to_le_bytes());
-    let sum = checksum(&bytes[..24], &bytes[HEADER_BYTES..]);
-    bytes[24..32].copy_from_slice(&sum.to_le_bytes());
+    let digest = checksum(&bytes[..24], &bytes[HEADER_BYTES..]);
+    bytes[24..32].copy_from_slice(&digest.to_le_bytes());
 }

@@ -1,49 +1,50 @@
-//! The series keys of a batch's rows: a batch has tags as columns, a key has them by position ([`model::SeriesKey`]).
+//! Builds series keys ([`model::SeriesKey`]) from the tag columns of a record batch.
 //!
-//! A table without the routing tag has no column for position 0; its keys begin with that absent component all the same, so
-//! that they compare with those in memory, and with those that it gets once it has the tag.
+//! A table without the routing tag has no column for key position 0. Its keys still start with an
+//! absent component, so that they compare correctly with memtable keys and with keys written after
+//! the tag is added.
 
 use arrow::array::{Array, AsArray, RecordBatch, StringViewArray};
 use model::point::write_key;
 use model::{ColumnKind, TableSchema};
 
-/// Which columns of a batch, behind its first one (the time), make the series key.
+/// The columns of a batch that form the series key. They follow the time column.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct KeyColumns {
-    /// How many tag columns there are, in key order.
+    /// Number of tag columns, which are in key order.
     count: usize,
-    /// Absent components before them.
-    absent: usize,
+    /// Number of absent key components before the first tag column.
+    leading_absent: usize,
 }
 
 impl KeyColumns {
-    /// Of batches whose columns are laid out as [`crate::merge::layout`] says.
-    pub(crate) fn of(table: &TableSchema) -> KeyColumns {
+    /// Returns the key columns of batches laid out by [`crate::merge::layout`].
+    pub(crate) fn for_table(table: &TableSchema) -> KeyColumns {
         let tags = table.tags();
         let has_routing_tag = tags.first().is_some_and(|tag| tag.kind == ColumnKind::Tag { position: 0 });
-        KeyColumns { count: tags.len(), absent: usize::from(!has_routing_tag) }
+        KeyColumns { count: tags.len(), leading_absent: usize::from(!has_routing_tag) }
     }
 
-    /// How many there are.
+    /// Returns the number of tag columns.
     pub(crate) fn count(self) -> usize {
         self.count
     }
 
-    /// The columns.
-    pub(crate) fn in_batch(self, batch: &RecordBatch) -> Vec<&StringViewArray> {
+    /// Returns the tag columns of `batch`.
+    pub(crate) fn tag_arrays(self, batch: &RecordBatch) -> Vec<&StringViewArray> {
         (1..=self.count).map(|i| batch.column(i).as_string_view()).collect()
     }
 
-    /// Appends the series key of a row of these columns.
-    pub(crate) fn write(self, key: &mut Vec<u8>, columns: &[&StringViewArray], row: usize) {
+    /// Appends the series key of `row` to `key`.
+    pub(crate) fn write_key(self, key: &mut Vec<u8>, columns: &[&StringViewArray], row: usize) {
         let tags = columns.iter().map(|column| column.is_valid(row).then(|| column.value(row)));
-        write_key(key, std::iter::repeat_n(None, self.absent).chain(tags));
+        write_key(key, std::iter::repeat_n(None, self.leading_absent).chain(tags));
     }
 
-    /// The series key of a row of a batch.
+    /// Returns the series key of `row`.
     pub(crate) fn key(self, batch: &RecordBatch, row: usize) -> Vec<u8> {
         let mut key = Vec::new();
-        self.write(&mut key, &self.in_batch(batch), row);
+        self.write_key(&mut key, &self.tag_arrays(batch), row);
         key
     }
 }

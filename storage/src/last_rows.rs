@@ -1,9 +1,10 @@
-//! The newest row of each series in the files, kept at hand.
+//! The last-value cache: the latest flushed row of each series.
 //!
-//! With it the newest row of a series is found without reading a file: it is this one or one of the memtable's. A table's
-//! rows are here only while they are sure, that is for every series of the table and whole: from the table's first flush
-//! on, or once they were read from its files. Tables that would not fit in their bound are left out and must be asked
-//! from the files. Rows are those of the flushed index, so a view captures them together with the files.
+//! The latest row of a series is either here or in a memtable, so it is found without reading a
+//! file. A table is cached only while the cache has the complete latest row of all its series: from
+//! its first flush on, or after it was loaded from its files. Tables that exceed the memory limit
+//! are not cached, and queries read their files. The cache reflects the flushed index, so a read
+//! view captures it together with the files.
 
 use std::cmp::Ordering;
 use std::collections::HashMap;
@@ -15,29 +16,29 @@ use arrow::datatypes::TimestampNanosecondType;
 use model::{TableId, TableSchema};
 
 use crate::Result;
-use crate::batch_bytes::{VALUE_BYTES, batch_rows, trimmed, with_own_texts};
+use crate::batch_bytes::{VALUE_BYTES, compact_batch, copy_strings, rows_per_batch};
 use crate::key_columns::KeyColumns;
-use crate::merge::{Runs, whole_layout};
-use crate::scan::{KeyFilter, Rows, ScanColumn, ScanRequest, schema_of};
+use crate::merge::{SeriesRuns, full_layout};
+use crate::scan::{BatchIter, KeyFilter, ScanColumn, ScanRequest, projected_schema};
 
-/// The tables whose newest rows are sure. Clones share them.
+/// The last-value cache of one shard, by table. Clones are copy-on-write.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct LastRows {
-    tables: Arc<HashMap<TableId, Arc<TableLastRows>>>,
+pub(crate) struct LastCache {
+    tables: Arc<HashMap<TableId, Arc<TableLastCache>>>,
     bytes: usize,
 }
 
-impl LastRows {
-    pub(crate) fn get(&self, table: TableId) -> Option<&Arc<TableLastRows>> {
+impl LastCache {
+    pub(crate) fn get(&self, table: TableId) -> Option<&Arc<TableLastCache>> {
         self.tables.get(&table)
     }
 
-    /// About how many bytes all of them take.
+    /// Returns the approximate memory use in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    pub(crate) fn insert(&mut self, table: TableId, rows: Arc<TableLastRows>) {
+    pub(crate) fn insert(&mut self, table: TableId, rows: Arc<TableLastCache>) {
         self.remove(table);
         self.bytes += rows.bytes();
         Arc::make_mut(&mut self.tables).insert(table, rows);
@@ -52,41 +53,42 @@ impl LastRows {
     }
 }
 
-/// The newest row of every series of one table.
+/// The latest row of every series of one table.
 #[derive(Debug)]
-pub(crate) struct TableLastRows {
+pub(crate) struct TableLastCache {
     columns: Vec<ScanColumn>,
     rows: RecordBatch,
-    /// One run a series: its key.
-    keys: Runs,
+    /// The series keys, one run per series.
+    keys: SeriesRuns,
 }
 
-impl TableLastRows {
-    /// Of rows in order (all columns of the table), the last of each series; `None` if they take more than `max_bytes`.
-    pub(crate) fn of(table: &TableSchema, rows: Rows, max_bytes: usize) -> Result<Option<TableLastRows>> {
-        let columns = whole_layout(table);
+impl TableLastCache {
+    /// Builds the cache from sorted rows that have all of the table's columns. Returns `None` if it
+    /// would exceed `max_bytes`.
+    pub(crate) fn from_sorted_rows(table: &TableSchema, rows: BatchIter, max_bytes: usize) -> Result<Option<TableLastCache>> {
+        let columns = full_layout(table);
         let mut batches = Vec::new();
         let mut bytes = 0;
-        for batch in last_of_each_series(table, rows) {
-            let batch = with_own_texts(&batch?);
+        for batch in last_row_per_series(table, rows) {
+            let batch = copy_strings(&batch?);
             bytes += batch.get_array_memory_size();
             if bytes > max_bytes {
                 return Ok(None);
             }
             batches.push(batch);
         }
-        let rows = concat_batches(&schema_of(table, &columns), &batches).expect("batches of one table have one schema");
-        let keys = Runs::with_keys(&rows, KeyColumns::of(table));
-        Ok(Some(TableLastRows { columns, rows, keys }))
+        let rows = concat_batches(&projected_schema(table, &columns), &batches).expect("batches of one table have one schema");
+        let keys = SeriesRuns::with_keys(&rows, KeyColumns::for_table(table));
+        Ok(Some(TableLastCache { columns, rows, keys }))
     }
 
-    /// How many there are.
+    /// Returns the number of series.
     pub(crate) fn len(&self) -> usize {
         self.keys.len()
     }
 
-    /// Whether there is one of the series with this key.
-    pub(crate) fn has(&self, key: &[u8]) -> bool {
+    /// Returns whether the series with this key is cached.
+    pub(crate) fn contains(&self, key: &[u8]) -> bool {
         let (mut low, mut high) = (0, self.keys.len());
         while low < high {
             let middle = low + (high - low) / 2;
@@ -99,28 +101,31 @@ impl TableLastRows {
         false
     }
 
-    /// About how many bytes they take.
+    /// Returns the approximate memory use in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.rows.get_array_memory_size() + self.keys.bytes()
     }
 
-    /// The rows that pass the request's tag filters and are not before its times, as its projection; where these end is ignored.
-    pub(crate) fn read(&self, request: &ScanRequest) -> Rows {
+    /// Returns the projected rows that match the request's tag filters and are not before its start
+    /// time. The end time is ignored.
+    pub(crate) fn read(&self, request: &ScanRequest) -> BatchIter {
         let (filter, start) = (KeyFilter::new(request), *request.times.start());
         let times = self.rows.column(0).as_primitive::<TimestampNanosecondType>().values();
-        let is_wanted = |i: &usize| times[*i] >= start && filter.matches(self.keys.key(*i));
-        let wanted: Vec<u32> = (0..self.keys.len()).filter(is_wanted).map(|i| i as u32).collect();
-        let rows = match wanted.len() == self.keys.len() {
+        let is_selected = |i: &usize| times[*i] >= start && filter.matches(self.keys.key(*i));
+        let selected: Vec<u32> = (0..self.keys.len()).filter(is_selected).map(|i| i as u32).collect();
+        let rows = match selected.len() == self.keys.len() {
             true => self.rows.clone(),
-            false => take_record_batch(&self.rows, &UInt32Array::from(wanted)).expect("the rows are there"),
+            false => take_record_batch(&self.rows, &UInt32Array::from(selected)).expect("indices are in range"),
         };
-        let schema = schema_of(&request.table, &request.projection);
-        // `None`: the table got the column after these rows were kept. Such columns are made for a few rows at a time.
-        let places: Vec<Option<usize>> = request.projection.iter().map(|asked| self.columns.iter().position(|c| c == asked)).collect();
-        let at_once = batch_rows((places.iter().filter(|place| place.is_none()).count() * VALUE_BYTES) as u64, usize::MAX);
-        Box::new((0..rows.num_rows()).step_by(at_once).map(move |start| {
-            let len = at_once.min(rows.num_rows() - start);
-            let columns = places.iter().zip(schema.fields()).map(|(place, field)| match place {
+        let schema = projected_schema(&request.table, &request.projection);
+        // `None` marks a column added after the rows were cached. Its null arrays are allocated in
+        // small batches.
+        let column_indices: Vec<Option<usize>> =
+            request.projection.iter().map(|column| self.columns.iter().position(|c| c == column)).collect();
+        let batch_size = rows_per_batch((column_indices.iter().filter(|index| index.is_none()).count() * VALUE_BYTES) as u64, usize::MAX);
+        Box::new((0..rows.num_rows()).step_by(batch_size).map(move |start| {
+            let len = batch_size.min(rows.num_rows() - start);
+            let columns = column_indices.iter().zip(schema.fields()).map(|(index, field)| match index {
                 Some(i) => rows.column(*i).slice(start, len),
                 None => new_null_array(field.data_type(), len),
             });
@@ -129,56 +134,57 @@ impl TableLastRows {
     }
 }
 
-/// Of rows in order, with time and all tags first, the last of each series.
-pub(crate) fn last_of_each_series(table: &TableSchema, rows: Rows) -> impl Iterator<Item = Result<RecordBatch>> + use<> {
-    LastOfEach { rows, tags: KeyColumns::of(table), held: None, ended: false }
+/// Returns the last row of each series. The input must be sorted and start with the time column and
+/// all tags.
+pub(crate) fn last_row_per_series(table: &TableSchema, rows: BatchIter) -> impl Iterator<Item = Result<RecordBatch>> + use<> {
+    LastRowIter { rows, tags: KeyColumns::for_table(table), pending: None, finished: false }
 }
 
-struct LastOfEach {
-    rows: Rows,
+struct LastRowIter {
+    rows: BatchIter,
     tags: KeyColumns,
-    /// The last row of the last series so far: the next batch may go on with it.
-    held: Option<RecordBatch>,
-    ended: bool,
+    /// The last row seen so far. The next batch may continue its series.
+    pending: Option<RecordBatch>,
+    finished: bool,
 }
 
-impl LastOfEach {
-    fn step(&mut self, batch: RecordBatch) -> RecordBatch {
-        let batch = match self.held.take() {
-            Some(held) => concat_batches(&batch.schema(), [&held, &batch]).expect("batches of one read have one schema"),
+impl LastRowIter {
+    fn process_batch(&mut self, batch: RecordBatch) -> RecordBatch {
+        let batch = match self.pending.take() {
+            Some(pending) => concat_batches(&batch.schema(), [&pending, &batch]).expect("batches of one read have one schema"),
             None => batch,
         };
-        let runs = Runs::new(&batch, self.tags);
+        let runs = SeriesRuns::new(&batch, self.tags);
         let last = runs.len() - 1;
-        let pick = |rows: Vec<u32>| take_record_batch(&batch, &UInt32Array::from(rows)).expect("the rows are in the batch");
-        // Alone: it would bring the texts of this batch and of all before it into the next one.
-        self.held = Some(trimmed(pick(vec![batch.num_rows() as u32 - 1])));
+        let pick = |rows: Vec<u32>| take_record_batch(&batch, &UInt32Array::from(rows)).expect("indices are in range");
+        // Compact the row, or it would retain the string buffers of this and all earlier batches.
+        self.pending = Some(compact_batch(pick(vec![batch.num_rows() as u32 - 1])));
         pick((0..last).map(|run| runs.end(run) as u32 - 1).collect())
     }
 }
 
-impl Iterator for LastOfEach {
+impl Iterator for LastRowIter {
     type Item = Result<RecordBatch>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        while !self.ended {
+        while !self.finished {
             match self.rows.next() {
                 Some(Ok(batch)) if batch.num_rows() == 0 => {}
                 Some(Ok(batch)) => {
-                    let done = self.step(batch);
-                    if done.num_rows() > 0 {
-                        return Some(Ok(done));
+                    let completed = self.process_batch(batch);
+                    if completed.num_rows() > 0 {
+                        return Some(Ok(completed));
                     }
                 }
                 Some(Err(error)) => {
-                    self.ended = true;
-                    self.held = None;
+                    self.finished = true;
+                    self.pending = None;
                     return Some(Err(error));
                 }
-                None => self.ended = true,
+                None => self.finished = true,
             }
         }
-        self.held.take().map(Ok)
+        self.pending.take().map(Ok)
     }
 }
 
@@ -191,19 +197,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_row_that_is_held_back_brings_no_texts_of_earlier_batches() {
+    fn pending_row_does_not_retain_earlier_string_buffers() {
         let mut table = TableSchema::new(TableId(1), DatabaseId(1), "phone".into());
         table.add(&NewColumn { name: "device_id".into(), field: None }, "device_id", 10).unwrap();
-        let schema = schema_of(&table, &whole_layout(&table));
+        let schema = projected_schema(&table, &full_layout(&table));
         let batch = move |i: i64| -> Result<RecordBatch> {
             let devices = [i, i + 1].map(|device| format!("longer than a view, {device}"));
             let columns: Vec<arrow::array::ArrayRef> =
                 vec![Arc::new(TimestampNanosecondArray::from(vec![i, i])), Arc::new(StringViewArray::from_iter_values(devices))];
             Ok(RecordBatch::try_new(schema.clone(), columns).unwrap())
         };
-        let newest: Vec<RecordBatch> = last_of_each_series(&table, Box::new((0..9).map(batch))).map(|batch| batch.unwrap()).collect();
+        let newest: Vec<RecordBatch> = last_row_per_series(&table, Box::new((0..9).map(batch))).map(|batch| batch.unwrap()).collect();
         assert_eq!(newest.iter().map(RecordBatch::num_rows).sum::<usize>(), 10);
-        // Those of the held row and of the batch.
+        // One buffer for the pending row and one for the batch.
         assert!(newest.iter().all(|batch| batch.column(1).as_string_view().data_buffers().len() <= 2));
     }
 }

@@ -1,27 +1,29 @@
-//! What is kept on disk: one shard's log, memtable and Parquet files.
+//! The storage engine: the WAL, memtables and Parquet files of one shard.
 //!
-//! `storage` does not know that other nodes exist, who may write, or what SQL is. It is asked in its own words: keep this
-//! entry of this shard's log; give me these columns of this table, this span of time, these tag values.
+//! This crate knows nothing about other nodes, authorization or SQL. It persists and applies log
+//! entries, and scans a table by columns, time range and tag values.
 //!
-//! | file | answers |
+//! | Module | Responsibility |
 //! |---|---|
-//! | [`shard`] | a shard's whole life: open, apply, seal, flush, compact, view |
-//! | [`entry`] | what one entry of a shard's log says, and its bytes |
-//! | [`wal`] | the write-ahead log: append, sync, recover, purge |
-//! | [`disk`] | the one seam to the file system |
-//! | `memtable` | applied points that are not yet in a file |
-//! | `last_rows` | the newest row of each series in the files, kept at hand |
-//! | [`flush`], [`parquet_file`], [`manifest`], [`compaction`] | memtable to file, one file, which files are live, files to fewer files |
-//! | [`snapshot`] | the state at the flushed index, for a replica that lacks it; the files travel apart |
-//! | [`scan`], [`merge`] | a consistent view of memtable and files as sorted, merged record batches |
-//! | [`range`] | which routing hashes the shard keeps, and how that becomes two |
-//! | `frame` | what stands around a file that is written whole |
-//! | `key_columns` | the keys of a batch's rows, whose tags are columns |
-//! | `cursor` | the numbers that bytes hold, one after the other |
-//! | `batch_bytes` | how many bytes the rows of a batch take, how many may stand together, and that they keep few others alive |
-//! | [`retries`] | what was answered to which request |
-//! | [`urgency`] | which threads go first |
-//! | [`error`] | what went wrong, with path, shard or index |
+//! | [`shard`] | Shard lifecycle: open, apply, seal, flush, compact, read |
+//! | [`log_entry`] | Log entries and their encoding |
+//! | [`wal`] | Write-ahead log: append, sync, recover, purge |
+//! | [`fs`] | File system abstraction |
+//! | `memtable` | Applied points that have not been flushed |
+//! | `last_cache` | The latest flushed row of each series |
+//! | [`flush`] | Writing memtables to files |
+//! | [`sst`] | Reading and writing Parquet files |
+//! | [`manifest`] | The set of live files |
+//! | [`compaction`] | Merging files into fewer files |
+//! | [`snapshot`] | The state at the flushed index, for replica catch-up |
+//! | [`scan`], [`merge`] | Consistent, sorted and merged reads of memtables and files |
+//! | [`hash_range`] | A shard's range of routing hashes, and splits |
+//! | `codec` | Checksummed frames and binary decoding |
+//! | `series_keys` | Series keys from tag columns |
+//! | `batch_size` | Size estimates and limits for record batches |
+//! | [`idempotency`] | Deduplication of retried writes |
+//! | [`thread_priority`] | Scheduling priority of threads |
+//! | [`error`] | The error type |
 
 mod batch_bytes;
 pub mod compaction;
@@ -45,14 +47,14 @@ pub mod snapshot;
 pub mod urgency;
 pub mod wal;
 
-pub use batch_bytes::trimmed;
-pub use entry::{Entry, Outcome, WritePart};
+pub use batch_bytes::compact_batch;
+pub use entry::{ApplyOutcome, Entry, ShardWrite};
 pub use error::Error;
-pub use parquet_file::damage_is_expected;
-pub use range::{HashRange, Split, SplitOff};
-pub use scan::{ScanColumn, ScanRequest, TagFilter, View};
-pub use shard::{Adopted, FileReceiver, Scrub, SentFile, Shard, ShardOptions, ShardStats};
+pub use parquet_file::is_catching_decode_panics;
+pub use range::{HashRange, Split, SplitChild};
+pub use scan::{ReadView, ScanColumn, ScanRequest, TagFilter};
+pub use shard::{CatchUpResult, FileReceiver, FileSender, Scrubber, Shard, ShardOptions, ShardStats};
 pub use snapshot::Snapshot;
 
-/// What storage's functions give.
+/// The result type of this crate.
 pub type Result<T> = std::result::Result<T, Error>;

@@ -1,8 +1,9 @@
-//! Which routing hashes a shard keeps, and how such a range becomes two.
+//! A shard's range of routing hashes, and range splits.
 //!
-//! A split is one entry of the shard's log. From there on the shard keeps the lower half, refuses what was routed by the
-//! older version of its range, and hides the rows of the upper half, which older memtables and files still hold. These rows
-//! are the new shard's: once they are in files, [`SplitOff`] is all that it begins with.
+//! A split is one entry in the shard's log. From then on, the shard owns the lower half, rejects
+//! writes routed with the old range version, and hides the rows of the upper half that remain in
+//! older memtables and files. Those rows belong to the child shard. Once they are flushed,
+//! [`SplitChild`] holds the child's complete initial state.
 
 use model::{Epoch, LogIndex, ShardId};
 use serde::{Deserialize, Serialize};
@@ -16,11 +17,12 @@ pub struct HashRange {
     pub start: u64,
     /// Last hash, inclusive.
     pub last: u64,
-    /// Grows with each split; what was routed by another version is refused.
+    /// Incremented by each split. Writes routed with another version are rejected.
     pub version: Epoch,
 }
 
-/// The version of a range that was never split. Its ends do not matter: all that is in the shard was routed to it.
+/// The version of a range that was never split. Its bounds are irrelevant, because every row in the
+/// shard was routed to it.
 pub(crate) const FIRST_VERSION: Epoch = Epoch(1);
 
 impl Default for HashRange {
@@ -30,7 +32,7 @@ impl Default for HashRange {
 }
 
 impl HashRange {
-    /// Whether a routing hash lies in it.
+    /// Returns whether the range contains `hash`.
     #[inline]
     pub fn contains(&self, hash: u64) -> bool {
         (self.start..=self.last).contains(&hash)
@@ -40,66 +42,67 @@ impl HashRange {
         self.version == FIRST_VERSION
     }
 
-    /// Whether what was written under this version of the range may hold rows of others.
+    /// Returns whether data written under range version `version` may contain rows of other shards.
     pub(crate) fn is_narrower_than(&self, version: Epoch) -> bool {
         version < self.version
     }
 }
 
-/// One range becomes two: the shard keeps `start..at`, a new one gets `at..=last`.
+/// A range split: the parent keeps `start..at` and the child gets `at..=last`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Split {
-    /// The new shard.
+    /// The child shard.
     pub child: ShardId,
     /// First hash of the range.
     pub start: u64,
-    /// First hash of the new shard.
+    /// First hash of the child shard.
     pub at: u64,
     /// Last hash of the range, inclusive.
     pub last: u64,
-    /// The version of the range that is split; both halves have the next one.
+    /// The version of the range being split. Both halves get the next version.
     pub version: Epoch,
 }
 
 impl Split {
-    /// Whether a range can be split so.
-    pub(crate) fn fits(&self, range: &HashRange) -> bool {
-        let same = range.was_never_split() || (range.start, range.last) == (self.start, self.last);
-        self.version == range.version && same && self.start < self.at && self.at <= self.last
+    /// Returns whether this is a valid split of `range`.
+    pub(crate) fn applies_to(&self, range: &HashRange) -> bool {
+        let same_bounds = range.was_never_split() || (range.start, range.last) == (self.start, self.last);
+        self.version == range.version && same_bounds && self.start < self.at && self.at <= self.last
     }
 
-    /// What the shard keeps.
+    /// Returns the parent's new range.
     pub fn lower(&self) -> HashRange {
         HashRange { start: self.start, last: self.at - 1, version: Epoch(self.version.0 + 1) }
     }
 
-    /// What the new shard gets.
+    /// Returns the child's range.
     pub fn upper(&self) -> HashRange {
         HashRange { start: self.at, last: self.last, version: Epoch(self.version.0 + 1) }
     }
 }
 
-/// What a new shard begins with: the state at the split, all of it in files.
+/// The initial state of a child shard: the parent's fully flushed state at the split.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SplitOff {
-    /// The new shard.
+pub struct SplitChild {
+    /// The child shard.
     pub child: ShardId,
-    /// Its first manifest, with the membership of the shard that it was split from. Its log goes on behind the split's index.
+    /// The child's first manifest, with the parent's membership. The child's log continues after
+    /// the split index.
     pub(crate) manifest: Manifest,
 }
 
-impl SplitOff {
-    /// The index of the split.
+impl SplitChild {
+    /// Returns the log index of the split.
     pub fn index(&self) -> LogIndex {
         self.manifest.flushed.map(|(_, index)| index).unwrap_or_default()
     }
 
-    /// The membership that was in force at the split, opaque here.
+    /// Returns the Raft membership at the split, opaque to this crate.
     pub fn membership(&self) -> &[u8] {
         &self.manifest.membership
     }
 
-    /// The new shard's range.
+    /// Returns the child's range.
     pub fn range(&self) -> HashRange {
         self.manifest.range
     }
@@ -110,21 +113,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn halves_meet_and_have_the_next_version() {
+    fn halves_are_adjacent_and_have_the_next_version() {
         let split = Split { child: ShardId(3), start: 10, at: 15, last: 20, version: Epoch(4) };
         assert_eq!(split.lower(), HashRange { start: 10, last: 14, version: Epoch(5) });
         assert_eq!(split.upper(), HashRange { start: 15, last: 20, version: Epoch(5) });
         let range = HashRange { start: 10, last: 20, version: Epoch(4) };
-        assert!(split.fits(&range));
-        for wrong in [
+        assert!(split.applies_to(&range));
+        for invalid in [
             Split { at: 10, ..split },
             Split { at: 21, ..split },
             Split { start: 9, ..split },
             Split { last: 21, ..split },
             Split { version: Epoch(3), ..split },
         ] {
-            assert!(!wrong.fits(&range), "{wrong:?}");
+            assert!(!invalid.applies_to(&range), "{invalid:?}");
         }
-        assert!(Split { version: Epoch(1), ..split }.fits(&HashRange::default()), "a shard that was never split learns its ends");
+        assert!(Split { version: Epoch(1), ..split }.applies_to(&HashRange::default()), "a shard that was never split accepts any bounds");
     }
 }

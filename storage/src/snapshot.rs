@@ -1,12 +1,15 @@
-//! A shard's state at its flushed index, as bytes: for a replica that lacks it.
+//! Shard snapshots: the state at the flushed index, for replicas that need purged log entries.
 //!
-//! It holds what replay cannot give back once the log before the flushed index is gone: which files are live and in which
-//! order, the membership, the answers to repeats, cutoffs and drops. The rows are in the files, which travel apart and must
-//! be there before a snapshot is [installed](crate::Shard::install). It never holds what is only in memory (docs/rules.md#5).
+//! A snapshot holds what replay cannot restore once the log is purged: the live files and their
+//! order, the membership, the idempotency table, retention cutoffs and dropped tables. The files
+//! are transferred separately and must be present before the snapshot is
+//! [installed](crate::Shard::install_snapshot). A snapshot never includes unflushed data
+//! (docs/rules.md#5).
 //!
 //! ```text
-//! snapshot = | "ALLUSNAP" | format u32 = 3 | 0 u32 | body length u64 | xxh3-64 of everything else u64 | body |   [`crate::frame`]
-//! body     = the Manifest as JSON, without dropped files and with `version` 0: both are about one disk
+//! snapshot = | "ALLUSNAP" | format u32 = 3 | 0 u32 | body length u64 |
+//!            | xxh3-64 of everything else u64 | body |              see codec::frame
+//! body     = the Manifest as JSON, without the replica-local dropped files and with version 0
 //! ```
 
 use std::path::Path;
@@ -16,64 +19,66 @@ use model::{LogIndex, Term};
 
 use crate::frame;
 use crate::manifest::{FileMeta, Manifest};
-use crate::retries::Retries;
+use crate::retries::IdempotencyTable;
 use crate::{Error, Result};
 
-const KIND: frame::Kind = frame::Kind { magic: b"ALLUSNAP", format: 3, name: "a snapshot" };
-/// What errors call it: it has no path.
+const FRAME_KIND: frame::FrameKind = frame::FrameKind { magic: b"ALLUSNAP", format: 3, name: "a snapshot" };
+/// Used in errors in place of a path.
 const NAME: &str = "a snapshot";
 
-/// The state at the flushed index. One that was taken here keeps its files on disk until it is dropped.
+/// A shard's state at the flushed index. A locally created snapshot keeps its files on disk until
+/// it is dropped.
 #[derive(Clone, Debug)]
 pub struct Snapshot {
     manifest: Manifest,
     files: Vec<FileMeta>,
-    retries: Retries,
+    idempotency: IdempotencyTable,
     _pins: Vec<Arc<FileMeta>>,
 }
 
 impl Snapshot {
     pub(crate) fn new(mut manifest: Manifest, pins: Vec<Arc<FileMeta>>) -> Result<Snapshot> {
-        let retries = Retries::decode(&manifest.retries).map_err(|e| Error::Corrupt {
+        let idempotency = IdempotencyTable::decode(&manifest.idempotency_table).map_err(|e| Error::Corrupt {
             path: NAME.into(),
-            at: e.at as u64,
-            what: format!("its retry table has a {e}"),
+            offset: e.offset as u64,
+            reason: format!("invalid idempotency table: {e}"),
         })?;
         manifest.dropped_files.clear();
         manifest.dropped_hours.clear();
         manifest.version = 0;
         let files = manifest.files.values().cloned().collect();
-        Ok(Snapshot { manifest, files, retries, _pins: pins })
+        Ok(Snapshot { manifest, files, idempotency, _pins: pins })
     }
 
-    /// The bytes drawn in the module's header.
+    /// Encodes the snapshot in the layout given in the module documentation.
     pub fn encode(&self) -> Vec<u8> {
-        frame::encode(KIND, &serde_json::to_vec(&self.manifest).expect("a manifest is plain data"))
+        frame::encode(FRAME_KIND, &serde_json::to_vec(&self.manifest).expect("serializing a manifest cannot fail"))
     }
 
-    /// Reads them back. Never panics on foreign bytes.
+    /// Decodes a snapshot. Never panics on malformed input.
     pub fn decode(bytes: &[u8]) -> Result<Snapshot> {
         let path = Path::new(NAME);
-        Snapshot::new(Manifest::parse(path, frame::decode(KIND, path, bytes)?)?, Vec::new())
+        Snapshot::new(Manifest::parse(path, frame::decode(FRAME_KIND, path, bytes)?)?, Vec::new())
     }
 
-    /// The flushed index and its term; `None`: nothing was flushed yet, and the log has everything.
+    /// Returns the flushed term and index, or `None` if nothing was flushed and the log is
+    /// complete.
     pub fn flushed(&self) -> Option<(Term, LogIndex)> {
         self.manifest.flushed
     }
 
-    /// The membership that was in force at the flushed index, opaque here.
+    /// Returns the Raft membership at the flushed index, opaque to this crate.
     pub fn membership(&self) -> &[u8] {
         &self.manifest.membership
     }
 
-    /// The files that hold the rows, in order of their paths.
+    /// Returns the data files, sorted by path.
     pub fn files(&self) -> &[FileMeta] {
         &self.files
     }
 
-    pub(crate) fn into_parts(self) -> (Manifest, Retries) {
-        (self.manifest, self.retries)
+    pub(crate) fn into_parts(self) -> (Manifest, IdempotencyTable) {
+        (self.manifest, self.idempotency)
     }
 }
 
@@ -82,54 +87,54 @@ mod tests {
     use model::{Epoch, ShardId, Timestamp};
 
     use super::*;
-    use crate::entry::{RetryWindow, WritePart};
+    use crate::entry::{RetryWindow, ShardWrite};
     use crate::manifest::tests::file;
-    use crate::range::SplitOff;
+    use crate::range::SplitChild;
 
     fn snapshot() -> Snapshot {
-        let mut retries = Retries::default();
-        let part = WritePart {
-            origin: 7,
+        let mut idempotency = IdempotencyTable::default();
+        let write = ShardWrite {
+            producer_id: 7,
             sequence: 8,
-            arrived: Timestamp(9),
+            arrived_at: Timestamp(9),
             range_version: Epoch(1),
             retry_window: RetryWindow::Day,
             batches: Vec::new(),
         };
-        retries.stored(&part, 3);
+        idempotency.insert(&write, 3);
         let mut manifest = Manifest {
             flushed: Some((Term(2), LogIndex(9))),
             as_of: Some(LogIndex(12)),
             membership: vec![1, 0, 255],
-            retries: retries.capture().encode().into(),
+            idempotency_table: idempotency.snapshot().encode().into(),
             ..Manifest::default()
         };
         for file in [file("a", 1, 0..=4), file("b", 1, 5..=9)] {
             manifest.files.insert(file.path.clone(), file);
         }
         manifest.cutoffs.insert(1, -5);
-        manifest.dropped.insert(4, 11);
+        manifest.dropped_tables.insert(4, 11);
         manifest.dropped_files.insert("parquet/x/y/late/gone.parquet".to_owned());
         Snapshot::new(manifest, Vec::new()).unwrap()
     }
 
     #[test]
-    fn a_snapshot_comes_back_without_what_is_about_the_senders_disk() {
+    fn snapshot_round_trips_without_replica_local_state() {
         let sent = snapshot();
-        let got = Snapshot::decode(&sent.encode()).unwrap();
-        assert_eq!(got.manifest, sent.manifest);
-        assert!(got.manifest.dropped_files.is_empty());
-        assert_eq!((got.flushed(), got.membership()), (Some((Term(2), LogIndex(9))), [1, 0, 255].as_slice()));
-        assert_eq!(got.files(), [file("a", 1, 0..=4), file("b", 1, 5..=9)]);
+        let decoded = Snapshot::decode(&sent.encode()).unwrap();
+        assert_eq!(decoded.manifest, sent.manifest);
+        assert!(decoded.manifest.dropped_files.is_empty());
+        assert_eq!((decoded.flushed(), decoded.membership()), (Some((Term(2), LogIndex(9))), [1, 0, 255].as_slice()));
+        assert_eq!(decoded.files(), [file("a", 1, 0..=4), file("b", 1, 5..=9)]);
     }
 
     #[test]
-    fn any_flipped_bit_or_cut_is_refused() {
+    fn bit_flips_and_truncation_are_rejected() {
         let bytes = snapshot().encode();
         for bit in 0..bytes.len() * 8 {
-            let mut damaged = bytes.clone();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            assert!(matches!(Snapshot::decode(&damaged), Err(Error::Corrupt { .. })), "bit {bit}");
+            let mut corrupt = bytes.clone();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            assert!(matches!(Snapshot::decode(&corrupt), Err(Error::Corrupt { .. })), "bit {bit}");
         }
         for len in 0..bytes.len() {
             assert!(matches!(Snapshot::decode(&bytes[..len]), Err(Error::Corrupt { .. })), "{len} bytes");
@@ -137,30 +142,30 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_format_is_refused_by_both_numbers() {
+    fn newer_format_is_rejected_with_both_versions() {
         let mut bytes = snapshot().encode();
         frame::set_format(&mut bytes, 4);
         let error = Snapshot::decode(&bytes).unwrap_err();
-        assert!(matches!(error, Error::NewerFormat { found: 4, known: 3, .. }), "{error}");
+        assert!(matches!(error, Error::NewerFormat { found: 4, supported: 3, .. }), "{error}");
     }
 
     #[test]
-    fn a_snapshot_that_names_a_file_outside_of_the_shard_is_refused() {
+    fn snapshot_with_path_outside_the_shard_is_rejected() {
         let mut manifest = snapshot().manifest;
         let outside = FileMeta { path: "parquet/../../x.parquet".to_owned(), ..file("a", 1, 0..=1) };
         manifest.files.insert(outside.path.clone(), outside);
-        let split = Box::new(SplitOff { child: ShardId(9), manifest: manifest.clone() });
+        let split = Box::new(SplitChild { child: ShardId(9), manifest: manifest.clone() });
         for manifest in [manifest, Manifest { split: Some(split), ..snapshot().manifest }] {
-            let bytes = frame::encode(KIND, &serde_json::to_vec(&manifest).unwrap());
+            let bytes = frame::encode(FRAME_KIND, &serde_json::to_vec(&manifest).unwrap());
             assert!(matches!(Snapshot::decode(&bytes), Err(Error::Corrupt { .. })));
         }
     }
 
     #[test]
-    fn a_kept_snapshot_of_format_1_is_read() {
-        let kept = Snapshot::decode(include_bytes!("../tests/fixtures/snapshot-1")).unwrap();
-        // Its retry table is of format 1.
-        let retries = kept.retries.capture().encode().into();
-        assert_eq!(Manifest { retries, ..kept.manifest }, snapshot().manifest);
+    fn format_1_fixture_is_readable() {
+        let fixture = Snapshot::decode(include_bytes!("../tests/fixtures/snapshot-1")).unwrap();
+        // The fixture's idempotency table is in format 1, so re-encode it.
+        let idempotency = fixture.idempotency.snapshot().encode().into();
+        assert_eq!(Manifest { idempotency_table: idempotency, ..fixture.manifest }, snapshot().manifest);
     }
 }

@@ -1,28 +1,30 @@
-//! Which threads go first where there is more to do than there are cores.
+//! Thread scheduling priorities for when the CPU is saturated.
 //!
-//! A write waits for the threads that sync and for those that agree; these work for all who wait, a little for each. They
-//! are woken for it thousands of times a second, and each time that another thread has to be done first, everybody waits.
-//! So the threads that work for one alone, or for nobody who waits, give way to them. Nobody starves: a thread that gives
-//! way still gets its share.
+//! Every write waits for the WAL sync and Raft threads. They wake thousands of times per second to
+//! do a little work for many requests, so any scheduling delay affects all writes. Threads that
+//! serve a single request or do background work therefore run at a higher nice value. They still
+//! get a share of the CPU and do not starve.
 
-/// What a thread works for.
+/// The priority of a thread relative to the WAL sync and Raft threads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Urgency {
-    /// One request or one query, or memory that is to come free: a third of the share of a thread that syncs or agrees.
-    OneAtATime,
-    /// Nobody who waits: a tenth of it.
-    Whenever,
+pub enum ThreadPriority {
+    /// For requests, queries and work that frees memory: a third of the CPU share of a sync or Raft
+    /// thread.
+    Normal,
+    /// For work that no caller waits for: a tenth of that share.
+    Background,
 }
 
-impl Urgency {
-    /// Makes it the calling thread's. Where the system does not let it, all threads are equal: slower, never wrong.
-    pub fn take(self) {
+impl ThreadPriority {
+    /// Sets the priority of the calling thread. If the OS does not allow it, all threads keep equal
+    /// priority, which affects only performance.
+    pub fn apply(self) {
         let nice = match self {
-            Urgency::OneAtATime => 5,
-            Urgency::Whenever => 10,
+            ThreadPriority::Normal => 5,
+            ThreadPriority::Background => 10,
         };
         if let Err(error) = rustix::process::setpriority_process(None, nice) {
-            tracing::debug!(%error, ?self, "a thread could not be made to give way");
+            tracing::debug!(%error, ?self, "could not lower thread priority");
         }
     }
 }
@@ -32,13 +34,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_calling_thread_gives_way() {
+    fn priority_applies_only_to_the_calling_thread() {
         let nice = || rustix::process::getpriority_process(None).unwrap();
         let before = nice();
-        let there = std::thread::spawn(move || {
-            Urgency::OneAtATime.take();
+        let worker = std::thread::spawn(move || {
+            ThreadPriority::Normal.apply();
             nice()
         });
-        assert_eq!((there.join().unwrap(), nice()), (before.max(5), before));
+        assert_eq!((worker.join().unwrap(), nice()), (before.max(5), before));
     }
 }

@@ -1,7 +1,8 @@
-//! A shard against a `BTreeMap`: whatever is written, sealed, flushed, compacted, dropped, replayed and asked, and in
-//! whatever order, both must give the same rows.
+//! Model-based test of a shard against a `BTreeMap`. After any sequence of writes, seals, flushes,
+//! compactions, drops, replays and queries, both must return the same rows.
 //!
-//! A failure prints its seed: `ALLUVIUM_SEED=… cargo test -p storage --test against_model` runs that case alone.
+//! A failure prints its seed. `ALLUVIUM_SEED=… cargo test -p storage --test against_model` runs
+//! only that case.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -17,50 +18,50 @@ use model::{
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
-use storage::compaction::Eagerness;
-use storage::disk::RealDisk;
+use storage::compaction::CompactionMode;
+use storage::disk::LocalFileSystem;
 use storage::entry::RetryWindow;
 use storage::manifest::ManifestEdit;
-use storage::{Entry, HashRange, Outcome, ScanColumn, ScanRequest, Shard, ShardOptions, Split, TagFilter, View, WritePart};
+use storage::{ApplyOutcome, Entry, HashRange, ReadView, ScanColumn, ScanRequest, Shard, ShardOptions, ShardWrite, Split, TagFilter};
 
 const CASES: u64 = 10;
 const STEPS: usize = 120;
 const DATABASE: DatabaseId = DatabaseId(1);
 const TAGS: usize = 4;
-const EAGER: Eagerness = Eagerness::UntilEachRowStandsOnce { upto: LogIndex(u64::MAX) };
+const FULL: CompactionMode = CompactionMode::Full { up_to: LogIndex(u64::MAX) };
 const HOUR: i64 = 3_600_000_000_000;
-/// A day and a half before midnight of day 19,700.
+/// 36 hours before the start of day 19,700.
 const START: i64 = 19_700 * Timestamp::DAY - 36 * HOUR;
 
-/// Tag values by position in the key.
+/// Tag values by position in the series key.
 type Tags = Vec<Option<String>>;
 type Row = BTreeMap<ColumnId, FieldValue>;
 
-/// What the shard should hold: rows in the order of scans.
+/// The expected contents of the shard, in scan order.
 #[derive(Clone, Default)]
 struct Model {
     rows: BTreeMap<TableId, BTreeMap<(Tags, i64), Row>>,
     cutoff: Option<i64>,
 }
 
-struct World {
+struct Harness {
     rng: StdRng,
     dir: tempfile::TempDir,
     catalog: Catalog,
     shard: Shard,
     log: Vec<Entry>,
     model: Model,
-    parts: Vec<(WritePart, Outcome)>,
-    held: Vec<(View, Model, Catalog)>,
-    /// What the shard keeps.
+    parts: Vec<(ShardWrite, ApplyOutcome)>,
+    open_views: Vec<(ReadView, Model, Catalog)>,
+    /// The shard's hash range.
     range: HashRange,
     splits: u32,
     sequence: u64,
     next_table: u32,
     last_rows_bytes: usize,
-    /// How many questions were asked, and for how many the newest rows were sure.
-    asked: usize,
-    sure: usize,
+    /// Number of queries run, and how many of them the last-value cache could serve.
+    queries: usize,
+    cache_hits: usize,
 }
 
 fn open(dir: &tempfile::TempDir, last_rows_bytes: usize) -> Shard {
@@ -69,17 +70,17 @@ fn open(dir: &tempfile::TempDir, last_rows_bytes: usize) -> Shard {
 
 fn open_as(dir: &tempfile::TempDir, last_rows_bytes: usize, replica: ReplicaId) -> Shard {
     let options = ShardOptions {
-        disk: Arc::new(RealDisk),
+        fs: Arc::new(LocalFileSystem),
         dir: dir.path().join("shard"),
         shard: ShardId(0),
         replica,
-        last_rows_bytes,
-        merge_room: Default::default(),
+        last_cache_bytes: last_rows_bytes,
+        compaction_budget: Default::default(),
     };
     Shard::open(options).unwrap()
 }
 
-fn first_catalog() -> Catalog {
+fn initial_catalog() -> Catalog {
     let mut database =
         DatabaseSchema { id: DATABASE, name: "fleet".into(), routing_tag: "device_id".into(), retention_ns: None, tables: BTreeMap::new() };
     // One table begins without the routing tag.
@@ -95,32 +96,32 @@ fn first_catalog() -> Catalog {
     Catalog { version: 1, databases: [(database.name.clone(), Arc::new(database))].into(), next_table: 10_000, ..Catalog::default() }
 }
 
-impl World {
-    fn new(seed: u64) -> World {
+impl Harness {
+    fn new(seed: u64) -> Harness {
         let dir = tempfile::tempdir().unwrap();
         let mut rng = StdRng::seed_from_u64(seed);
-        // Some shards can keep no last row, and some only a few.
+        // Vary the last-value cache size: disabled, too small for all series, or ample.
         let last_rows_bytes = *[0, 4_000, 1 << 20].choose(&mut rng).unwrap();
-        World {
+        Harness {
             shard: open(&dir, last_rows_bytes),
             dir,
-            catalog: first_catalog(),
+            catalog: initial_catalog(),
             log: Vec::new(),
             model: Model::default(),
             parts: Vec::new(),
-            held: Vec::new(),
+            open_views: Vec::new(),
             range: HashRange::default(),
             splits: 0,
             sequence: 0,
             next_table: 3,
             last_rows_bytes,
-            asked: 0,
-            sure: 0,
+            queries: 0,
+            cache_hits: 0,
             rng,
         }
     }
 
-    fn propose(&mut self, entry: Entry) -> Vec<Outcome> {
+    fn propose(&mut self, entry: Entry) -> Vec<ApplyOutcome> {
         let outcomes = self.shard.apply(Term(1), LogIndex(self.log.len() as u64), &entry);
         self.log.push(entry);
         outcomes
@@ -128,19 +129,19 @@ impl World {
 
     fn any_table(&mut self) -> Arc<TableSchema> {
         let catalog = self.catalog.clone();
-        self.table_among(&catalog)
+        self.any_table_in(&catalog)
     }
 
-    fn table_among(&mut self, catalog: &Catalog) -> Arc<TableSchema> {
+    fn any_table_in(&mut self, catalog: &Catalog) -> Arc<TableSchema> {
         let tables: Vec<_> = catalog.database("fleet").unwrap().tables.values().cloned().collect();
         tables.choose(&mut self.rng).unwrap().clone()
     }
 
-    /// Tags of a series that is this shard's.
-    fn own_tags(&mut self, table: &TableSchema) -> Tags {
+    /// Returns random tags of a series within the shard's hash range.
+    fn tags_in_range(&mut self, table: &TableSchema) -> Tags {
         let range = self.range;
         let tags = (0..1_000).map(|_| self.any_tags(table)).find(|tags| range.contains(hash_of(tags)));
-        tags.expect("the shard keeps some series")
+        tags.expect("the shard's range contains some series")
     }
 
     fn any_tags(&mut self, table: &TableSchema) -> Tags {
@@ -156,7 +157,8 @@ impl World {
         tags
     }
 
-    /// Mostly around one midnight, so that rows of several writes meet; seldom at the ends of time.
+    /// Returns a random timestamp: usually near one midnight, so that writes overlap, and rarely
+    /// near the limits of `i64`.
     fn any_time(&mut self) -> i64 {
         match self.rng.random_range(0..200) {
             0 => i64::MIN + self.rng.random_range(0..3),
@@ -179,17 +181,17 @@ impl World {
         }
     }
 
-    /// Some rows of a table: as a batch, and one by one for the model.
+    /// Returns random rows of one table, both as a batch and individually for the model.
     fn any_batch(&mut self) -> (PointBatch, Vec<(Tags, i64, Row)>) {
         let table = self.any_table();
         let fields: Vec<(ColumnId, ColumnType)> = table.fields().map(|c| (c.id, field_type(c.kind))).collect();
-        let series: Vec<Tags> = (0..self.rng.random_range(1..6)).map(|_| self.own_tags(&table)).collect();
-        let always_all = self.rng.random_bool(0.3);
+        let series: Vec<Tags> = (0..self.rng.random_range(1..6)).map(|_| self.tags_in_range(&table)).collect();
+        let all_fields = self.rng.random_bool(0.3);
         let mut rows = Vec::new();
         for _ in 0..self.rng.random_range(1..40) {
             let mut row = Row::new();
             for &(id, kind) in &fields {
-                if always_all || self.rng.random_bool(0.5) {
+                if all_fields || self.rng.random_bool(0.5) {
                     let value = self.any_value(kind);
                     row.insert(id, value);
                 }
@@ -209,18 +211,18 @@ impl World {
         let mut parts = Vec::new();
         let mut all = Vec::new();
         for _ in 0..self.rng.random_range(1..4) {
-            let made: Vec<_> = (0..self.rng.random_range(1..3)).map(|_| self.any_batch()).collect();
+            let generated: Vec<_> = (0..self.rng.random_range(1..3)).map(|_| self.any_batch()).collect();
             self.sequence += 1;
             let retry_window = if self.rng.random_bool(0.5) { RetryWindow::Recent } else { RetryWindow::Day };
-            parts.push(WritePart {
-                origin: 5,
+            parts.push(ShardWrite {
+                producer_id: 5,
                 sequence: self.sequence,
-                arrived: Timestamp(self.sequence as i64),
+                arrived_at: Timestamp(self.sequence as i64),
                 range_version: self.range.version,
                 retry_window,
-                batches: made.iter().map(|(batch, _)| batch.clone()).collect(),
+                batches: generated.iter().map(|(batch, _)| batch.clone()).collect(),
             });
-            for (batch, rows) in made {
+            for (batch, rows) in generated {
                 all.extend(rows.into_iter().map(|row| (batch.table, row)));
             }
         }
@@ -229,74 +231,74 @@ impl World {
         }
         let outcomes = self.propose(Entry::Write(parts.clone()));
         for (part, outcome) in parts.into_iter().zip(outcomes) {
-            assert_eq!(outcome, Outcome::Stored { rows: part.batches.iter().map(|b| b.rows() as u32).sum() });
+            assert_eq!(outcome, ApplyOutcome::Stored { rows: part.batches.iter().map(|b| b.rows() as u32).sum() });
             self.parts.push((part, outcome));
         }
     }
 
-    /// An old part comes again, perhaps after newer writes of its rows: nothing may change.
-    fn repeat(&mut self) {
+    /// Retries an earlier write, possibly after newer writes to its rows. Nothing may change.
+    fn retry_write(&mut self) {
         if let Some((part, outcome)) = self.parts.choose(&mut self.rng).cloned() {
             assert_eq!(self.propose(Entry::Write(vec![part])), [outcome]);
         }
     }
 
-    fn write_for_another_range(&mut self) {
+    fn write_with_wrong_range_version(&mut self) {
         let (batch, _) = self.any_batch();
         self.sequence += 1;
-        let part = WritePart {
-            origin: 5,
+        let part = ShardWrite {
+            producer_id: 5,
             sequence: self.sequence,
-            arrived: Timestamp(self.sequence as i64),
+            arrived_at: Timestamp(self.sequence as i64),
             range_version: Epoch(self.range.version.0 + 1),
             retry_window: RetryWindow::Day,
             batches: vec![batch],
         };
-        assert_eq!(self.propose(Entry::Write(vec![part])), [Outcome::WrongRange { current: self.range.version }]);
+        assert_eq!(self.propose(Entry::Write(vec![part])), [ApplyOutcome::WrongRange { current: self.range.version }]);
     }
 
     fn flush(&mut self) {
         if let Some(edit) = self.shard.flush(&self.catalog).unwrap()
-            // Sometimes the edit is lost on its way; the memtable stays and is flushed again.
+            // Sometimes the edit is lost. The memtable then remains and is flushed again.
             && self.rng.random_bool(0.9)
         {
-            // Sometimes a write or a drop comes between.
+            // Sometimes a write or a drop is applied first.
             match self.rng.random_range(0..10) {
                 0 => self.write(),
                 1 => self.drop_table(),
                 _ => {}
             }
-            assert_eq!(self.propose(Entry::Manifest(edit.clone())), [Outcome::Done]);
-            assert_eq!(self.propose(Entry::Manifest(edit)), [Outcome::Ignored]);
+            assert_eq!(self.propose(Entry::Manifest(edit.clone())), [ApplyOutcome::Applied]);
+            assert_eq!(self.propose(Entry::Manifest(edit)), [ApplyOutcome::Ignored]);
         }
     }
 
     fn compact(&mut self) {
         let full = self.rng.random_bool(0.5);
-        let unasked = [Eagerness::WhenItPays, Eagerness::AlsoDaysAtRest { since: LogIndex(u64::MAX) }];
-        let eagerness = if full { EAGER } else { *unasked.choose(&mut self.rng).unwrap() };
-        self.shard.recall(&self.catalog, &Arc::default());
-        while let Some(edit) = self.shard.compact(&self.catalog, None, eagerness).unwrap() {
-            let ManifestEdit::Compact { inputs, .. } = &edit else { panic!("a compaction's edit") };
+        let automatic_modes = [CompactionMode::Incremental, CompactionMode::IncludeIdleDays { since: LogIndex(u64::MAX) }];
+        let mode = if full { FULL } else { *automatic_modes.choose(&mut self.rng).unwrap() };
+        self.shard.load_last_cache(&self.catalog, &Arc::default());
+        while let Some(edit) = self.shard.compact(&self.catalog, None, mode).unwrap() {
+            let ManifestEdit::Compact { inputs, .. } = &edit else { panic!("expected a compaction edit") };
             let live: Vec<String> = self.shard.files().into_iter().map(|f| f.path).collect();
             assert!(inputs.iter().all(|i| live.contains(i)));
             if self.rng.random_bool(0.1) {
                 self.drop_table();
             }
-            let still: Vec<String> = self.shard.files().into_iter().map(|f| f.path).collect();
-            let ManifestEdit::Compact { inputs, .. } = &edit else { panic!("a compaction's edit") };
-            let expected = if inputs.iter().all(|i| still.contains(i)) { Outcome::Done } else { Outcome::Ignored };
+            let still_live: Vec<String> = self.shard.files().into_iter().map(|f| f.path).collect();
+            let ManifestEdit::Compact { inputs, .. } = &edit else { panic!("expected a compaction edit") };
+            let expected = if inputs.iter().all(|i| still_live.contains(i)) { ApplyOutcome::Applied } else { ApplyOutcome::Ignored };
             assert_eq!(self.propose(Entry::Manifest(edit)), [expected]);
         }
         if full && self.model.cutoff.is_none() && !self.shard.has_unflushed(None) {
             let rows: usize = self.model.rows.values().map(BTreeMap::len).sum();
-            assert_eq!(self.shard.stats().file_rows, rows as u64, "after a full compaction each row stands once");
+            assert_eq!(self.shard.stats().file_rows, rows as u64, "a full compaction leaves no duplicate rows");
         }
     }
 
     fn reopen(&mut self) {
-        // Views end with their process: nobody keeps their files any more.
-        self.held.clear();
+        // Read views do not survive a restart, so nothing pins their files.
+        self.open_views.clear();
         self.shard = open(&self.dir, self.last_rows_bytes);
         let first = self.shard.flushed().0.map_or(0, |(_, index)| index.0 + 1);
         for index in first..self.log.len() as u64 {
@@ -304,7 +306,7 @@ impl World {
         }
     }
 
-    /// The uppermost device goes to a shard of its own, with its whole history.
+    /// Splits off the device with the highest hash, with all its history, into a new shard.
     fn split(&mut self) {
         let devices = ["d1", "d1\0", "d10", "d2", "a-device-with-a-long-name"].map(|d| hash_of(&vec![Some(d.to_owned())]));
         let Some(at) = devices.into_iter().filter(|hash| self.range.contains(*hash)).max() else { return };
@@ -313,78 +315,79 @@ impl World {
         }
         self.splits += 1;
         let split = Split { child: ShardId(self.splits), start: self.range.start, at, last: self.range.last, version: self.range.version };
-        let whole = self.model.clone();
-        assert_eq!(self.propose(Entry::Split(split)), [Outcome::Done]);
-        assert_eq!(self.propose(Entry::Split(split)), [Outcome::Ignored], "the range is another by now");
+        let before_split = self.model.clone();
+        assert_eq!(self.propose(Entry::Split(split)), [ApplyOutcome::Applied]);
+        assert_eq!(self.propose(Entry::Split(split)), [ApplyOutcome::Ignored], "the range has already changed");
         let index = LogIndex(self.log.len() as u64 - 2);
         self.range = split.lower();
-        self.model = whole.within(&split.lower());
-        // Parts that were stored before are known by their version no more.
+        self.model = before_split.within(&split.lower());
+        // Earlier writes carry the old range version, so they can no longer be retried.
         self.parts.clear();
         for _ in 0..self.rng.random_range(0..4) {
-            self.step_of_a_split();
+            self.step_during_split();
         }
         assert!(self.shard.range() == split.lower());
-        while self.shard.split_off().is_none() {
+        while self.shard.pending_split().is_none() {
             let edit = self.shard.flush(&self.catalog).unwrap().expect("the split has sealed the memtable");
-            assert_eq!(self.propose(Entry::Manifest(edit)), [Outcome::Done]);
+            assert_eq!(self.propose(Entry::Manifest(edit)), [ApplyOutcome::Applied]);
         }
         for _ in 0..self.rng.random_range(0..4) {
-            self.step_of_a_split();
+            self.step_during_split();
         }
-        let off = self.shard.split_off().expect("it stays until the split is done");
-        assert_eq!((off.child, off.index(), off.range()), (split.child, index, split.upper()));
+        let pending_split = self.shard.pending_split().expect("the split is pending until SplitDone");
+        assert_eq!((pending_split.child, pending_split.index(), pending_split.range()), (split.child, index, split.upper()));
         let dir = tempfile::tempdir_in(self.dir.path()).unwrap();
-        self.shard.found_split_off(&off, &dir.path().join("shard"), ReplicaId(8), b"members".to_vec()).unwrap();
+        self.shard.create_child_shard(&pending_split, &dir.path().join("shard"), ReplicaId(8), b"members".to_vec()).unwrap();
         let child = open_as(&dir, self.last_rows_bytes, ReplicaId(8));
         assert_eq!(child.flushed(), (Some((Term(0), index)), b"members".to_vec()));
         assert_eq!(child.range(), split.upper());
-        assert_eq!(self.propose(Entry::SplitDone { child: split.child }), [Outcome::Done]);
-        assert_eq!(self.propose(Entry::SplitDone { child: split.child }), [Outcome::Ignored]);
-        // What one of the two compacts away, or drops, the other still has.
+        assert_eq!(self.propose(Entry::SplitDone { child: split.child }), [ApplyOutcome::Applied]);
+        assert_eq!(self.propose(Entry::SplitDone { child: split.child }), [ApplyOutcome::Ignored]);
+        // A file that one half compacts or drops remains readable in the other.
         let catalog = self.catalog.clone();
         self.compact();
-        let mut upper = whole.within(&split.upper());
+        let mut upper = before_split.within(&split.upper());
         upper.cutoff = self.model.cutoff;
         for _ in 0..5 {
-            self.ask_view(&child.view(), &upper, &catalog);
+            self.check_view(&child.view(), &upper, &catalog);
         }
-        child.recall(&catalog, &Arc::default());
+        child.load_last_cache(&catalog, &Arc::default());
         let mut next = index;
-        while let Some(edit) = child.compact(&catalog, None, EAGER).unwrap() {
+        while let Some(edit) = child.compact(&catalog, None, FULL).unwrap() {
             next = next.next();
-            assert_eq!(child.apply(Term(1), next, &Entry::Manifest(edit)), [Outcome::Done]);
+            assert_eq!(child.apply(Term(1), next, &Entry::Manifest(edit)), [ApplyOutcome::Applied]);
         }
         for _ in 0..5 {
-            self.ask_view(&child.view(), &upper, &catalog);
+            self.check_view(&child.view(), &upper, &catalog);
         }
         if upper.cutoff.is_none() {
             let rows: usize = upper.rows.values().map(BTreeMap::len).sum();
-            assert_eq!(child.stats().file_rows, rows as u64, "after a full compaction each row stands once, in its own shard");
+            assert_eq!(child.stats().file_rows, rows as u64, "a full compaction leaves each row exactly once, in its own shard");
         }
     }
 
-    fn step_of_a_split(&mut self) {
+    fn step_during_split(&mut self) {
         match self.rng.random_range(0..4) {
             0 => self.write(),
             1 => self.reopen(),
             2 => {
                 self.propose(Entry::Seal);
             }
-            _ => self.ask(),
+            _ => self.query(),
         }
     }
 
-    fn retain(&mut self) {
+    fn apply_retention(&mut self) {
         let cutoff = START + self.rng.random_range(-10..40) * HOUR;
         self.model.cutoff = Some(self.model.cutoff.map_or(cutoff, |c| c.max(cutoff)));
         self.propose(Entry::Retention { database: DATABASE, cutoff: Timestamp(cutoff) });
     }
 
-    /// A table goes, and another of its name comes. Whoever has not heard of it is told.
+    /// Drops a table and creates another with the same name. A stale write to the old table is
+    /// rejected.
     fn drop_table(&mut self) {
-        let (late, _) = self.any_batch();
-        let table = late.table;
+        let (stale_batch, _) = self.any_batch();
+        let table = stale_batch.table;
         self.model.rows.remove(&table);
         self.propose(Entry::DropTables(vec![table]));
         let mut database = (**self.catalog.database("fleet").unwrap()).clone();
@@ -398,15 +401,15 @@ impl World {
         database.tables.insert(new.name.clone(), Arc::new(new));
         self.catalog.databases.insert(database.name.clone(), Arc::new(database));
         self.sequence += 1;
-        let part = WritePart {
-            origin: 5,
+        let part = ShardWrite {
+            producer_id: 5,
             sequence: self.sequence,
-            arrived: Timestamp(self.sequence as i64),
+            arrived_at: Timestamp(self.sequence as i64),
             range_version: self.range.version,
             retry_window: RetryWindow::Recent,
-            batches: vec![late],
+            batches: vec![stale_batch],
         };
-        assert_eq!(self.propose(Entry::Write(vec![part])), [Outcome::Dropped]);
+        assert_eq!(self.propose(Entry::Write(vec![part])), [ApplyOutcome::TableDropped]);
     }
 
     fn add_column(&mut self) {
@@ -427,29 +430,30 @@ impl World {
         self.catalog.databases.insert(database.name.clone(), Arc::new(database));
     }
 
-    fn ask(&mut self) {
+    fn query(&mut self) {
         let view = self.shard.view();
         let (model, catalog) = (self.model.clone(), self.catalog.clone());
-        self.ask_view(&view, &model, &catalog);
-        if self.rng.random_bool(0.1) && self.held.len() < 4 {
-            self.held.push((view, model, catalog));
+        self.check_view(&view, &model, &catalog);
+        if self.rng.random_bool(0.1) && self.open_views.len() < 4 {
+            self.open_views.push((view, model, catalog));
         }
     }
 
-    /// A view taken earlier gives what it gave then, whatever happened to its files since.
-    fn ask_held(&mut self) {
-        if !self.held.is_empty() {
-            let i = self.rng.random_range(0..self.held.len());
-            let (view, model, catalog) = self.held.swap_remove(i);
-            self.ask_view(&view, &model, &catalog);
+    /// Checks that an earlier read view still returns the same rows, whatever has happened to its
+    /// files since.
+    fn query_open_view(&mut self) {
+        if !self.open_views.is_empty() {
+            let i = self.rng.random_range(0..self.open_views.len());
+            let (view, model, catalog) = self.open_views.swap_remove(i);
+            self.check_view(&view, &model, &catalog);
             if self.rng.random_bool(0.5) {
-                self.held.push((view, model, catalog));
+                self.open_views.push((view, model, catalog));
             }
         }
     }
 
-    fn ask_view(&mut self, view: &View, model: &Model, catalog: &Catalog) {
-        let table = self.table_among(catalog);
+    fn check_view(&mut self, view: &ReadView, model: &Model, catalog: &Catalog) {
+        let table = self.any_table_in(catalog);
         let request = self.any_request(table);
         let expected = model.scan(&request);
         assert_eq!(read(view.scan(&request).unwrap(), &request), expected, "{request:?}");
@@ -458,12 +462,12 @@ impl World {
             rows
         };
         assert_eq!(sorted(read(view.scan_by_time(&request).unwrap(), &request)), sorted(expected.clone()), "by time {request:?}");
-        assert!(view.estimate(&request) >= expected.len() as u64);
+        assert!(view.estimate_rows(&request) >= expected.len() as u64);
         if let Some(batches) = view.latest(&request).unwrap() {
             assert_eq!(read(batches.into_iter().map(Ok), &request), model.latest(&request), "latest {request:?}");
-            self.sure += 1;
+            self.cache_hits += 1;
         }
-        self.asked += 1;
+        self.queries += 1;
     }
 
     fn any_request(&mut self, table: Arc<TableSchema>) -> ScanRequest {
@@ -486,15 +490,15 @@ impl World {
                 tags.push(TagFilter { column: column.id, values });
             }
         }
-        ScanRequest { table, projection, times, tags, batch_rows: self.rng.random_range(1..200), stopped: Arc::default() }
+        ScanRequest { table, projection, times, tags, batch_rows: self.rng.random_range(1..200), cancelled: Arc::default() }
     }
 
     fn step(&mut self) {
         match self.rng.random_range(0..100) {
             0..30 => self.write(),
-            30..34 => self.repeat(),
-            34..36 => self.write_for_another_range(),
-            36..42 => assert_eq!(self.propose(Entry::Seal), [Outcome::Done]),
+            30..34 => self.retry_write(),
+            34..36 => self.write_with_wrong_range_version(),
+            36..42 => assert_eq!(self.propose(Entry::Seal), [ApplyOutcome::Applied]),
             42..52 => {
                 self.propose(Entry::Seal);
                 self.flush();
@@ -502,12 +506,12 @@ impl World {
             52..56 => self.flush(),
             56..61 => self.compact(),
             61..65 => self.reopen(),
-            65 => self.retain(),
+            65 => self.apply_retention(),
             66 => self.drop_table(),
             67 => self.split(),
             68 => self.add_column(),
-            69..72 => self.ask_held(),
-            _ => self.ask(),
+            69..72 => self.query_open_view(),
+            _ => self.query(),
         }
     }
 }
@@ -523,7 +527,7 @@ impl Model {
         model
     }
 
-    fn wanted<'a>(&'a self, request: &'a ScanRequest) -> impl Iterator<Item = (&'a (Tags, i64), &'a Row)> {
+    fn matching_rows<'a>(&'a self, request: &'a ScanRequest) -> impl Iterator<Item = (&'a (Tags, i64), &'a Row)> {
         let positions: Vec<(usize, &TagFilter)> = request.tags.iter().map(|f| (position(&request.table, f.column).unwrap(), f)).collect();
         self.rows.get(&request.table.id).into_iter().flatten().filter(move |((tags, time), _)| {
             self.cutoff.is_none_or(|cutoff| *time >= cutoff) && positions.iter().all(|(p, f)| f.values.contains(&tags[*p]))
@@ -532,22 +536,22 @@ impl Model {
 
     fn scan(&self, request: &ScanRequest) -> Vec<Vec<Option<FieldValue>>> {
         let times: &RangeInclusive<i64> = &request.times;
-        self.wanted(request).filter(|((_, time), _)| times.contains(time)).map(|(key, row)| project(key, row, request)).collect()
+        self.matching_rows(request).filter(|((_, time), _)| times.contains(time)).map(|(key, row)| project(key, row, request)).collect()
     }
 
     fn latest(&self, request: &ScanRequest) -> Vec<Vec<Option<FieldValue>>> {
-        let mut newest: BTreeMap<&Tags, (&(Tags, i64), &Row)> = BTreeMap::new();
-        for (key, row) in self.wanted(request).filter(|((_, time), _)| time >= request.times.start()) {
-            newest.insert(&key.0, (key, row));
+        let mut latest: BTreeMap<&Tags, (&(Tags, i64), &Row)> = BTreeMap::new();
+        for (key, row) in self.matching_rows(request).filter(|((_, time), _)| time >= request.times.start()) {
+            latest.insert(&key.0, (key, row));
         }
-        newest.into_values().map(|(key, row)| project(key, row, request)).collect()
+        latest.into_values().map(|(key, row)| project(key, row, request)).collect()
     }
 }
 
 fn field_type(kind: ColumnKind) -> ColumnType {
     match kind {
         ColumnKind::Field(kind) => kind,
-        ColumnKind::Tag { .. } => panic!("a field"),
+        ColumnKind::Tag { .. } => panic!("expected a field column"),
     }
 }
 
@@ -571,13 +575,13 @@ fn project((tags, time): &(Tags, i64), row: &Row, request: &ScanRequest) -> Vec<
 
 fn batch_of(table: &TableSchema, fields: &[(ColumnId, ColumnType)], rows: &[(Tags, i64, Row)]) -> PointBatch {
     let mut batch = PointBatch::new(table.id, table.version);
-    let mut known: Vec<&Tags> = Vec::new();
+    let mut seen_series: Vec<&Tags> = Vec::new();
     for (tags, time, _) in rows {
-        let number = known.iter().position(|k| *k == tags).unwrap_or_else(|| {
-            known.push(tags);
+        let series_index = seen_series.iter().position(|k| *k == tags).unwrap_or_else(|| {
+            seen_series.push(tags);
             batch.push_series(SeriesKey::new(tags.iter().map(|t| t.as_deref())).as_bytes()) as usize
         });
-        batch.row_series.push(number as u32);
+        batch.row_series.push(series_index as u32);
         batch.times.push(*time);
     }
     for &(id, kind) in fields {
@@ -623,25 +627,25 @@ fn cell(column: &dyn Array, row: usize) -> Option<FieldValue> {
         DataType::UInt64 => FieldValue::U64(column.as_primitive::<UInt64Type>().value(row)),
         DataType::Boolean => FieldValue::Bool(column.as_boolean().value(row)),
         DataType::Utf8View => FieldValue::Str(column.as_string_view().value(row).to_owned()),
-        other => panic!("{other} is not a type of ours"),
+        other => panic!("unsupported type {other}"),
     })
 }
 
 #[test]
-fn a_shard_holds_what_a_map_holds() {
-    let all = match std::env::var("ALLUVIUM_SEED") {
+fn shard_matches_the_model() {
+    let seeds = match std::env::var("ALLUVIUM_SEED") {
         Ok(seed) => vec![seed.parse().expect("ALLUVIUM_SEED is a number")],
         Err(_) => (0..CASES).collect::<Vec<u64>>(),
     };
-    let (mut asked, mut sure, mut failed) = (0, 0, Vec::new());
-    for &seed in &all {
-        let ended = std::panic::catch_unwind(|| {
-            let mut world = World::new(seed);
-            (0..STEPS).for_each(|_| world.step());
-            (world.asked, world.sure)
+    let (mut queries, mut cache_hits, mut failed) = (0, 0, Vec::new());
+    for &seed in &seeds {
+        let result = std::panic::catch_unwind(|| {
+            let mut harness = Harness::new(seed);
+            (0..STEPS).for_each(|_| harness.step());
+            (harness.queries, harness.cache_hits)
         });
-        match ended {
-            Ok(counts) => (asked, sure) = (asked + counts.0, sure + counts.1),
+        match result {
+            Ok(counts) => (queries, cache_hits) = (queries + counts.0, cache_hits + counts.1),
             Err(_) => {
                 println!("ALLUVIUM_SEED={seed} failed");
                 failed.push(seed);
@@ -649,6 +653,6 @@ fn a_shard_holds_what_a_map_holds() {
         }
     }
     assert!(failed.is_empty(), "these seeds failed: {failed:?}");
-    // A third of the shards may keep no last row; one seed says nothing.
-    assert!(all.len() == 1 || sure * 3 > asked, "the newest rows were sure {sure} times of {asked}");
+    // A third of the shards have no last-value cache, so this is not meaningful for a single seed.
+    assert!(seeds.len() == 1 || cache_hits * 3 > queries, "the last-value cache served only {cache_hits} of {queries} queries");
 }

@@ -1,4 +1,4 @@
-//! Replays what fuzzing has kept (`fuzz/corpus`): no input that once taught something is forgotten.
+//! Replays the fuzz corpus (`fuzz/corpus`) as regression tests.
 
 use std::path::Path;
 
@@ -9,23 +9,23 @@ mod entry_decode;
 mod wal_record;
 
 fn replay(target: &str, check: fn(&[u8])) {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus").join(target);
-    let mut files: Vec<_> = folder.read_dir().expect("the corpus is there").map(|f| f.expect("a file").path()).collect();
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus").join(target);
+    let mut files: Vec<_> = dir.read_dir().expect("the corpus directory exists").map(|f| f.expect("read directory entry").path()).collect();
     files.sort();
-    assert!(!files.is_empty(), "{} holds inputs", folder.display());
+    assert!(!files.is_empty(), "{} is empty", dir.display());
     for file in files {
-        // The test's output names the input that fails.
+        // Print the path so that the test output identifies a failing input.
         println!("{}", file.display());
-        check(&std::fs::read(&file).expect("an input can be read"));
+        check(&std::fs::read(&file).expect("read corpus file"));
     }
 }
 
 #[test]
-fn kept_inputs_of_entry_decode_hold() {
+fn entry_decode_corpus_passes() {
     replay("entry_decode", entry_decode::check);
 }
 
 #[test]
-fn kept_inputs_of_wal_record_hold() {
+fn wal_record_corpus_passes() {
     replay("wal_record", wal_record::check);
 }

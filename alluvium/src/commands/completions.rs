@@ -1,4 +1,4 @@
-//! `alluvium completions SHELL`: the script is made from the command line itself, so it is never out of date.
+//! `alluvium completions SHELL`: generates a shell completion script from the clap definition.
 
 use clap::Args;
 use clap_complete::Shell;
@@ -7,7 +7,7 @@ use clap_complete::Shell;
 #[command(after_help = "Examples:\n  alluvium completions bash > /etc/bash_completion.d/alluvium\n  \
     alluvium completions zsh > ~/.zfunc/_alluvium\n  alluvium completions fish > ~/.config/fish/completions/alluvium.fish")]
 pub(super) struct CompletionsArgs {
-    /// The shell
+    /// Shell to generate the script for
     shell: Shell,
 }
 

@@ -1,4 +1,5 @@
-//! `alluvium config show|default|check`: the settings in effect with their origin, a default file, a check.
+//! `alluvium config show|default|check`: prints the effective settings with their sources, prints a
+//! default configuration file, or validates a file.
 
 use std::ffi::OsString;
 use std::io::Write;
@@ -6,8 +7,8 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
 
-use crate::config::{self, Effective, Loaded, Settings};
-use crate::exit::Exit;
+use crate::config::{self, EffectiveSetting, LoadedConfig, Settings};
+use crate::exit::ExitError;
 
 #[derive(Args, Debug)]
 #[command(
@@ -15,28 +16,28 @@ use crate::exit::Exit;
 )]
 pub(super) struct ConfigArgs {
     #[command(subcommand)]
-    what: What,
+    command: ConfigCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
-    /// Print every setting with its value and where that came from; takes the flags of serve
+enum ConfigCommand {
+    /// Print the effective value and source of every setting; accepts the same flags as 'serve'
     Show(Box<ShowArgs>),
-    /// Print a file with every setting at its default, commented out
+    /// Print a configuration file with every setting commented out at its default value
     #[command(after_help = "Examples:\n  alluvium config default > alluvium.toml")]
     Default,
-    /// Check a file of settings without starting anything
+    /// Validate a configuration file without starting a node
     Check(CheckArgs),
 }
 
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  alluvium config show\n  ALLUVIUM_SHARDS=4 alluvium config show --listen 127.0.0.1:0 --format json")]
 struct ShowArgs {
-    /// File of settings [default: ./alluvium.toml, then /etc/alluvium/alluvium.toml, where they exist]
+    /// Configuration file [default: ./alluvium.toml or /etc/alluvium/alluvium.toml, if present]
     #[arg(long, env = "ALLUVIUM_CONFIG", value_name = "FILE")]
     config: Option<PathBuf>,
 
-    /// As lines of alluvium.toml, or as JSON
+    /// Output format
     #[arg(long, value_name = "toml|json", default_value = "toml")]
     format: ShowFormat,
 
@@ -53,69 +54,74 @@ enum ShowFormat {
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  alluvium config check\n  alluvium config check /etc/alluvium/alluvium.toml")]
 struct CheckArgs {
-    /// The file [default: ./alluvium.toml, then /etc/alluvium/alluvium.toml]
+    /// Configuration file to validate [default: ./alluvium.toml or /etc/alluvium/alluvium.toml]
     file: Option<PathBuf>,
 
-    /// The same, as it is given to serve
+    /// Alternative to the positional argument, for consistency with 'serve'
     #[arg(long, env = "ALLUVIUM_CONFIG", value_name = "FILE")]
     config: Option<PathBuf>,
 }
 
 pub(super) fn run(args: &ConfigArgs, argv: &[OsString]) -> anyhow::Result<()> {
-    match &args.what {
-        What::Show(args) => show(args, argv),
-        What::Default => Ok(write!(std::io::stdout(), "{}", config::default_file())?),
-        What::Check(args) => check(args, argv),
+    match &args.command {
+        ConfigCommand::Show(args) => show(args, argv),
+        ConfigCommand::Default => Ok(write!(std::io::stdout(), "{}", config::default_file())?),
+        ConfigCommand::Check(args) => check(args, argv),
     }
 }
 
 fn show(args: &ShowArgs, argv: &[OsString]) -> anyhow::Result<()> {
     let loaded = config::load(&super::command_line(), argv, &["config", "show"], args.config.as_deref())?;
     let text = match args.format {
-        ShowFormat::Toml => as_toml(&loaded),
-        ShowFormat::Json => as_json(&loaded)?,
+        ShowFormat::Toml => format_toml(&loaded),
+        ShowFormat::Json => format_json(&loaded)?,
     };
     Ok(std::io::stdout().write_all(text.as_bytes())?)
 }
 
-/// Lines of a valid `alluvium.toml`, the origins as comments in one column.
-fn as_toml(loaded: &Loaded) -> String {
-    let lines: Vec<String> = loaded.effective.iter().map(line).collect();
+/// Formats the settings as a valid `alluvium.toml`, with their sources as aligned comments.
+fn format_toml(loaded: &LoadedConfig) -> String {
+    let lines: Vec<String> = loaded.effective.iter().map(format_toml_line).collect();
     let widest = lines.iter().map(String::len).max().unwrap_or(0);
-    loaded.effective.iter().zip(lines).map(|(setting, line)| format!("{line:widest$}  # {}\n", setting.origin)).collect()
+    loaded.effective.iter().zip(lines).map(|(setting, line)| format!("{line:widest$}  # {}\n", setting.source)).collect()
 }
 
-fn line(setting: &Effective) -> String {
+fn format_toml_line(setting: &EffectiveSetting) -> String {
     match config::is_secret(&setting.key) && !setting.value.is_empty() {
-        // In a file, what stands for the secret would be taken for it.
+        // Print a comment, because a redacted placeholder would be read back as the secret itself.
         true => format!("# {} is set", setting.key),
         false => format!("{} = {}", setting.key, config::toml_value(&setting.value)),
     }
 }
 
-fn as_json(loaded: &Loaded) -> anyhow::Result<String> {
+fn format_json(loaded: &LoadedConfig) -> anyhow::Result<String> {
     let settings: Vec<_> =
-        loaded.effective.iter().map(|s| serde_json::json!({"key": s.key, "value": s.value, "origin": s.origin.to_string()})).collect();
+        loaded.effective.iter().map(|s| serde_json::json!({"key": s.key, "value": s.value, "origin": s.source.to_string()})).collect();
     Ok(serde_json::to_string_pretty(&settings)? + "\n")
 }
 
 fn check(args: &CheckArgs, argv: &[OsString]) -> anyhow::Result<()> {
-    // ALLUVIUM_CONFIG names the file of 'serve', which may be another one.
-    let is_flag = |word: &OsString| word.to_string_lossy().split('=').next() == Some("--config");
+    // Only the flag conflicts with the positional argument. `ALLUVIUM_CONFIG` may be set for
+    // `serve` and point to a different file.
+    let is_flag = |arg: &OsString| arg.to_string_lossy().split('=').next() == Some("--config");
     if let Some(file) = args.file.as_ref().filter(|_| argv.iter().any(is_flag)) {
-        return Err(Exit::Usage(format!("one file is checked at a time: either {} or --config", file.display())).into());
+        return Err(ExitError::Usage(format!("only one file can be checked at a time; pass either {} or --config", file.display())).into());
     }
-    let loaded = config::check(args.file.as_deref().or(args.config.as_deref()))?;
+    let loaded = config::load_file_only(args.file.as_deref().or(args.config.as_deref()))?;
     let Some(file) = &loaded.file else {
-        return Err(Exit::Usage(format!("no file to check: name one, or make one of {}", config::DEFAULT_FILES.join(", "))).into());
+        return Err(ExitError::Usage(format!(
+            "no configuration file found; pass a path or create one of: {}",
+            config::DEFAULT_FILES.join(", ")
+        ))
+        .into());
     };
-    // Whom a node joins often stands in its unit, beside a file that all nodes share.
+    // Seed nodes are often set in the service's environment, while the file is shared by all nodes.
     let is_set = |name: &str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
     if !is_set("ALLUVIUM_JOIN") && !is_set("ALLUVIUM_BOOTSTRAP_EXPECT") {
-        super::serve::refuse_a_search_for_nobody(&loaded.settings)?;
+        super::serve::ensure_cluster_is_discoverable(&loaded.settings)?;
     }
-    crate::node::check(&loaded)?;
-    let set = loaded.effective.iter().filter(|s| matches!(s.origin, config::Origin::File(_))).count();
-    writeln!(std::io::stderr(), "{} is fine: it sets {set} of {} settings", file.display(), loaded.effective.len())?;
+    crate::node::validate_config(&loaded)?;
+    let set_count = loaded.effective.iter().filter(|s| matches!(s.source, config::SettingSource::File(_))).count();
+    writeln!(std::io::stderr(), "{} is valid ({set_count} of {} settings set)", file.display(), loaded.effective.len())?;
     Ok(())
 }

@@ -1,8 +1,8 @@
-//! `alluvium demo`: the whole product in half a minute.
+//! `alluvium demo`: a 30-second end-to-end demonstration.
 //!
-//! A node in a temporary directory (or the one at `--url`), phones and watches that write over HTTP like any device, three
-//! questions in SQL with their answers, then every point is read back and compared with what was acknowledged. What is
-//! seen is what a stranger gets: nothing here knows more about the node than its address.
+//! Starts a node in a temporary directory (or uses the server at `--url`), writes simulated phone
+//! and watch telemetry over HTTP, runs three SQL queries, and then verifies every acknowledged
+//! point. The demo uses only the public HTTP API, like any other client.
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -10,32 +10,32 @@ use std::time::{Duration, SystemTime};
 
 use clap::Args;
 use http::Method;
-use simulator::{FleetOptions, KindName, SendOptions};
+use simulator::{DeviceKind, FleetOptions, SendOptions};
 
-use super::rows::Format;
-use super::simulate::{play, summary, trusted, verdict_line};
-use super::sql::{Look, ask};
-use crate::client::{Client, ServerArgs, secret, whole};
+use super::rows::OutputFormat;
+use super::simulate::{format_summary, format_verification, run_simulation, tls_config_for};
+use super::sql::{DisplayOptions, execute_and_print};
+use crate::client::{Client, ServerArgs, parse_token, read_body};
 use crate::config;
-use crate::exit::Exit;
+use crate::exit::ExitError;
 use crate::node::Node;
 
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  alluvium demo\n  alluvium demo --once\n  alluvium demo --url http://127.0.0.1:2558")]
 pub(super) struct DemoArgs {
-    /// End after the questions instead of staying for yours
+    /// Exit after the example queries instead of keeping the node running
     #[arg(long)]
     once: bool,
 
-    /// Use a running server and a database of its own there, instead of a node in a temporary directory
+    /// Run against an existing server, in a new database, instead of starting a temporary node
     #[arg(long, value_name = "URL")]
     url: Option<String>,
 
-    /// Access token, where the server of --url wants one
-    #[arg(long, env = "ALLUVIUM_TOKEN", value_name = "TOKEN", hide_env_values = true, value_parser = secret)]
+    /// Access token, if the server at --url requires one
+    #[arg(long, env = "ALLUVIUM_TOKEN", value_name = "TOKEN", hide_env_values = true, value_parser = parse_token)]
     token: Option<String>,
 
-    /// Authorities that may vouch for an https server, PEM [default: the system's]
+    /// CA certificates for verifying an HTTPS server, in PEM format [default: system trust store]
     #[arg(long, env = "ALLUVIUM_CA_FILE", value_name = "FILE")]
     ca_file: Option<PathBuf>,
 }
@@ -43,19 +43,19 @@ pub(super) struct DemoArgs {
 const DEVICES: u32 = 400;
 const POINTS: u64 = 120_000;
 const POINTS_PER_SECOND: f64 = 30_000.0;
-/// Simulated time between two reports: with the figures above the fleet lives through two days.
+/// Simulated time between two reports of a device, chosen so that the data spans two days.
 const INTERVAL: Duration = Duration::from_secs(576);
 
-/// Their answers fit 80 columns, so that a terminal leaves none out.
-const QUESTIONS: [(&str, &str); 3] = [
+/// Example queries and their titles. The results fit in 80 columns, so no column is hidden.
+const EXAMPLE_QUERIES: [(&str, &str); 3] = [
     (
-        "How much has arrived?",
+        "How many points were written?",
         "SELECT 'phone' AS kind, count(*) AS points, count(DISTINCT device_id) AS devices, max(time) AS newest FROM phone\n\
          UNION ALL\n\
          SELECT 'watch', count(*), count(DISTINCT device_id), max(time) FROM watch",
     ),
     (
-        "How do hearts beat through the day?",
+        "How does heart rate vary over the day?",
         "SELECT time_bucket(INTERVAL '6 hours', time) AS span, round(avg(heart_rate), 1) AS heart_rate, max(steps) AS most_steps\n\
          FROM watch GROUP BY span ORDER BY span",
     ),
@@ -63,8 +63,8 @@ const QUESTIONS: [(&str, &str); 3] = [
 ];
 
 pub(super) async fn run(args: DemoArgs) -> anyhow::Result<()> {
-    // From the start: a signal must not leave the temporary directory behind.
-    let mut signals = super::ToldToEnd::listen()?;
+    // Install the handlers first, so that a signal cannot leave the temporary directory behind.
+    let mut signals = super::ShutdownSignals::install()?;
     let mut err = std::io::stderr();
     let (node, server) = match args.url {
         Some(url) => {
@@ -73,53 +73,58 @@ pub(super) async fn run(args: DemoArgs) -> anyhow::Result<()> {
             (None, ServerArgs { url, db, token: args.token, ca_file: args.ca_file })
         }
         None => {
-            let (node, folder) = tokio::select! {
-                own = own_node() => own?,
-                _ = signals.next() => return Err(Exit::Interrupted.into()),
+            let (node, temp_dir) = tokio::select! {
+                started = start_temporary_node() => started?,
+                _ = signals.next() => return Err(ExitError::Interrupted.into()),
             };
-            let url = node.ready().url.clone();
-            writeln!(err, "alluvium demo · a node at {url}, its data in {}", folder.path().display())?;
-            (Some((node, folder)), ServerArgs { url, db: "demo".to_owned(), token: None, ca_file: None })
+            let url = node.startup_info().url.clone();
+            writeln!(err, "alluvium demo · temporary node at {url} · data in {}", temp_dir.path().display())?;
+            (Some((node, temp_dir)), ServerArgs { url, db: "demo".to_owned(), token: None, ca_file: None })
         }
     };
-    let shown = tokio::select! {
-        shown = show(&server) => shown,
-        _ = signals.next() => Err(Exit::Interrupted.into()),
+    let result = tokio::select! {
+        result = run_demo(&server) => result,
+        _ = signals.next() => Err(ExitError::Interrupted.into()),
     };
-    let stays = node.is_some() && !args.once;
-    if shown.is_ok() && stays {
-        writeln!(err, "\nThe node stays for your own questions; Ctrl-C ends it and removes its data:")?;
+    let keep_running = node.is_some() && !args.once;
+    if result.is_ok() && keep_running {
+        writeln!(err, "\nThe node is still running, so you can try your own queries. Press Ctrl-C to stop it and delete its data.")?;
         writeln!(err, "  alluvium sql --url {} --db {}", server.url, server.db)?;
         writeln!(err, "  curl '{}/sql?db={}&format=table' -d 'SELECT * FROM latest(watch) LIMIT 3'", server.url, server.db)?;
         signals.next().await;
     }
     match node {
-        Some((node, _folder)) => node.stop().await,
-        None if shown.is_ok() => {
-            writeln!(err, "\nThe database stays; this removes it:\n  alluvium sql --url {} 'DROP DATABASE {}'", server.url, server.db)?;
+        Some((node, _temp_dir)) => node.stop().await,
+        None if result.is_ok() => {
+            writeln!(
+                err,
+                "\nThe demo database was not deleted. To delete it, run:\n  alluvium sql --url {} 'DROP DATABASE {}'",
+                server.url, server.db
+            )?;
         }
         None => {}
     }
-    shown
+    result
 }
 
-/// A node of its own on a free port, which knows no settings of this machine: they may name a cluster that others use. Its
-/// folder is removed when it is dropped.
-async fn own_node() -> anyhow::Result<(Node, tempfile::TempDir)> {
-    let folder = tempfile::Builder::new().prefix("alluvium-demo-").tempdir()?;
-    let data_dir = folder.path().join("data");
-    let loaded = config::apart(&[("listen", "127.0.0.1:0"), ("data_dir", &*data_dir.to_string_lossy()), ("log", "warn")])?;
-    crate::telemetry::start_logging(loaded.settings.log_format, &loaded.settings.log, None)?;
-    Ok((Node::start(&loaded).await?, folder))
+/// Starts a temporary node on a free port. Its directory is deleted when the `TempDir` is dropped.
+///
+/// The node ignores configuration files and the environment, which may point to a real cluster.
+async fn start_temporary_node() -> anyhow::Result<(Node, tempfile::TempDir)> {
+    let temp_dir = tempfile::Builder::new().prefix("alluvium-demo-").tempdir()?;
+    let data_dir = temp_dir.path().join("data");
+    let loaded = config::load_isolated(&[("listen", "127.0.0.1:0"), ("data_dir", &*data_dir.to_string_lossy()), ("log", "warn")])?;
+    crate::telemetry::init_logging(loaded.settings.log_format, &loaded.settings.log, None)?;
+    Ok((Node::start(&loaded).await?, temp_dir))
 }
 
-async fn show(server: &ServerArgs) -> anyhow::Result<()> {
+async fn run_demo(server: &ServerArgs) -> anyhow::Result<()> {
     let mut out = std::io::stdout();
     let interval_ns = INTERVAL.as_nanos() as i64;
     let simulated_ns = interval_ns * (POINTS / u64::from(DEVICES)) as i64;
     let fleet = FleetOptions {
         devices: DEVICES,
-        kinds: vec![KindName::Phone, KindName::Watch],
+        kinds: vec![DeviceKind::Phone, DeviceKind::Watch],
         points: Some(POINTS),
         interval_ns,
         start_ns: now_ns() - simulated_ns,
@@ -128,39 +133,43 @@ async fn show(server: &ServerArgs) -> anyhow::Result<()> {
         duplicate_pct: 1.0,
         offline_pct: 5.0,
     };
-    let send = SendOptions {
+    let send_options = SendOptions {
         urls: vec![server.url.clone()],
         database: server.db.clone(),
         token: server.token.clone(),
-        tls: trusted(std::slice::from_ref(&server.url), server.ca_file.as_deref())?,
+        tls: tls_config_for(std::slice::from_ref(&server.url), server.ca_file.as_deref())?,
         batch_lines: 500,
         connections: 2,
         gzip: false,
         rate: Some(POINTS_PER_SECOND),
         duration: None,
-        patience: Duration::from_secs(30),
+        retry_timeout: Duration::from_secs(30),
     };
     let client = Client::new(server)?;
-    // A token that is missing, or of another database, shows here and not after all points were refused.
-    whole(client.send(Method::POST, "/write", &[("db", &server.db)], &[], "").await?).await?;
-    writeln!(out, "\n{DEVICES} phones and watches write over HTTP, some late, some twice, some after hours offline:")?;
-    let (report, mut check) = play(fleet, send).await?;
-    writeln!(out, "{}", summary(&report))?;
-    for (question, sql) in QUESTIONS {
-        writeln!(out, "\n{question}\n\n{sql};")?;
-        let answered = ask(&client, sql, Look { format: Format::Table, expanded: false }, &mut out).await?;
-        writeln!(out, "{answered}")?;
+    // Send an empty write to fail fast if the token is missing or scoped to another database.
+    read_body(client.send(Method::POST, "/write", &[("db", &server.db)], &[], "").await?).await?;
+    writeln!(
+        out,
+        "\nWriting from {DEVICES} simulated phones and watches over HTTP, including late, duplicate and offline-buffered points:"
+    )?;
+    let (report, mut simulation) = run_simulation(fleet, send_options).await?;
+    writeln!(out, "{}", format_summary(&report))?;
+    for (title, sql) in EXAMPLE_QUERIES {
+        writeln!(out, "\n{title}\n\n{sql};")?;
+        let summary_line =
+            execute_and_print(&client, sql, DisplayOptions { format: OutputFormat::Table, expanded: false }, &mut out).await?;
+        writeln!(out, "{summary_line}")?;
     }
-    writeln!(out, "\nIs everything there that was acknowledged, and nothing else?")?;
-    let verdict = check.verify().await?;
-    writeln!(out, "{}", verdict_line(&verdict))?;
-    if !verdict.holds() {
-        return Err(Exit::Failed("what was read back is not what was acknowledged".to_owned()).into());
+    writeln!(out, "\nVerifying that the stored data matches the acknowledged writes exactly:")?;
+    let verification = simulation.verify().await?;
+    writeln!(out, "{}", format_verification(&verification))?;
+    if !verification.is_ok() {
+        return Err(ExitError::Failed("verification failed: the stored data does not match the acknowledged writes".to_owned()).into());
     }
     Ok(())
 }
 
-#[expect(clippy::disallowed_methods, reason = "the command line is where the time of day comes from")]
+#[expect(clippy::disallowed_methods, reason = "the CLI is allowed to read the wall clock")]
 fn now_ns() -> i64 {
     SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_nanos() as i64)
 }

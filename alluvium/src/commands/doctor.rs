@@ -1,8 +1,10 @@
-//! `alluvium doctor DIR`: checks every checksum of a stopped data directory. It changes nothing.
+//! `alluvium doctor DIR`: verifies every checksum in the data directory of a stopped node.
+//! Read-only.
 //!
-//! Looked at: the node's and replicas' identity and the metadata group's saved state, every record of every log and both
-//! copies of its vote, every manifest, every byte of every live Parquet file, and whether what these say is here is here. What a
-//! crash leaves behind (a torn tail, files that no manifest names) is told, but is no damage: the next start tidies it up.
+//! Checks the node and replica identities, the metadata group's saved state, every WAL record, both
+//! copies of each vote, every manifest and every byte of every live Parquet file. It also checks
+//! that everything they reference exists. Normal crash residue (a torn WAL tail, orphaned files) is
+//! reported but is not corruption: the node cleans it up after the next start.
 
 use std::fmt::Display;
 use std::io;
@@ -12,21 +14,21 @@ use std::sync::Arc;
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use model::ReplicaId;
-use storage::disk::{DirLock, Disk, RealDisk};
+use storage::disk::{DirLock, FileSystem, LocalFileSystem};
 use storage::manifest;
 use storage::parquet_file::ParquetFiles;
 use storage::wal;
 
-use super::say;
-use crate::exit::Exit;
-use crate::print::thousands;
+use super::print_line;
+use crate::exit::ExitError;
+use crate::print::format_thousands;
 
 #[derive(Args, Debug)]
 #[command(
-    after_help = "Examples:\n  alluvium doctor ./alluvium-data\n\nExit codes: 0 no damage, 1 damage found or the directory is in use."
+    after_help = "Examples:\n  alluvium doctor ./alluvium-data\n\nExit codes: 0 no corruption found, 1 corruption found or directory in use."
 )]
 pub(super) struct DoctorArgs {
-    /// The data directory of a node that is not running
+    /// Data directory of a stopped node
     dir: PathBuf,
 }
 
@@ -34,92 +36,95 @@ pub(super) fn run(args: &DoctorArgs) -> anyhow::Result<()> {
     let dir = &args.dir;
     anyhow::ensure!(
         ["shards", "meta", "identity"].iter().any(|name| dir.join(name).exists()),
-        "{} is no data directory of alluvium: it has neither shards nor meta nor an identity",
+        "{} is not an alluvium data directory: it contains none of 'shards', 'meta' and 'identity'",
         dir.display()
     );
-    let _stopped = DirLock::take_to_read(dir)?;
-    let disk: Arc<dyn Disk> = Arc::new(RealDisk);
-    let mut visit = Visit { disk, bar: ProgressBar::hidden(), found: Found::default() };
-    visit.state_files(dir)?;
-    let logs = logs_in(dir)?;
-    let shards = manifest::find(&*visit.disk, dir)?;
-    visit.bar = progress_bar(&logs, &shards);
+    let _lock = DirLock::acquire_read_only(dir)?;
+    let disk: Arc<dyn FileSystem> = Arc::new(LocalFileSystem);
+    let mut checker = DataDirChecker { disk, bar: ProgressBar::hidden(), counts: CheckCounts::default() };
+    checker.check_state_files(dir)?;
+    let logs = list_wal_dirs(dir)?;
+    let shards = manifest::find_manifests(&*checker.disk, dir)?;
+    checker.bar = progress_bar(&logs, &shards);
     for log in &logs {
-        visit.log(log)?;
+        checker.check_wal(log)?;
     }
     for shard in shards {
-        visit.shard(shard)?;
+        checker.check_shard(shard)?;
     }
-    visit.bar.finish_and_clear();
-    let found = visit.found;
+    checker.bar.finish_and_clear();
+    let counts = checker.counts;
     let summary = format!(
-        "{} logs with {} records, {} manifests, {} Parquet files with {} rows: {}",
+        "checked {} WALs with {} records, {} manifests, {} Parquet files with {} rows: {}",
         logs.len(),
-        thousands(found.records),
-        found.manifests,
-        thousands(found.files),
-        thousands(found.rows),
-        if found.damaged == 0 { "no damage".to_owned() } else { format!("{} DAMAGED", found.damaged) }
+        format_thousands(counts.records),
+        counts.manifests,
+        format_thousands(counts.files),
+        format_thousands(counts.rows),
+        if counts.corrupt == 0 { "no corruption found".to_owned() } else { format!("{} CORRUPT", counts.corrupt) }
     );
-    say(io::stdout(), &summary)?;
-    match found.damaged {
+    print_line(io::stdout(), &summary)?;
+    match counts.corrupt {
         0 => Ok(()),
-        n => Err(Exit::Failed(format!("{n} damaged: what is named above is not served; restore it from a replica or a backup")).into()),
+        n => Err(ExitError::Failed(format!(
+            "corruption found ({n} listed above); corrupt data is not served; restore it from a replica or a backup"
+        ))
+        .into()),
     }
 }
 
 #[derive(Default)]
-struct Found {
-    damaged: u64,
+struct CheckCounts {
+    corrupt: u64,
     records: u64,
     manifests: u64,
     files: u64,
     rows: u64,
 }
 
-struct Visit {
-    disk: Arc<dyn Disk>,
+struct DataDirChecker {
+    disk: Arc<dyn FileSystem>,
     bar: ProgressBar,
-    found: Found,
+    counts: CheckCounts,
 }
 
-impl Visit {
-    fn state_files(&mut self, dir: &Path) -> io::Result<()> {
-        cluster::check_data_dir(&self.disk, dir).into_iter().try_for_each(|(path, error)| self.damaged(&path, &error))
+impl DataDirChecker {
+    fn check_state_files(&mut self, dir: &Path) -> io::Result<()> {
+        cluster::check_data_dir(&self.disk, dir).into_iter().try_for_each(|(path, error)| self.report_corruption(&path, &error))
     }
 
-    fn log(&mut self, dir: &Path) -> io::Result<()> {
-        match wal::survey(&*self.disk, dir) {
-            Err(error) => self.damaged(dir, &error)?,
+    fn check_wal(&mut self, dir: &Path) -> io::Result<()> {
+        match wal::inspect(&*self.disk, dir) {
+            Err(error) => self.report_corruption(dir, &error)?,
             Ok(log) => {
-                self.found.records += log.segments.iter().map(|s| s.records).sum::<u64>();
+                self.counts.records += log.segments.iter().map(|s| s.records).sum::<u64>();
                 for segment in log.segments.iter().filter(|s| s.torn_bytes > 0) {
-                    self.note(
+                    self.report_note(
                         &segment.path,
-                        format!("a torn tail of {} bytes, never acknowledged; the next start cuts it", segment.torn_bytes),
+                        format!("torn tail of {} bytes (never acknowledged); it will be truncated on the next start", segment.torn_bytes),
                     )?;
                 }
-                if let Some(error) = log.damage {
-                    self.damaged(dir, &error)?;
+                if let Some(error) = log.corruption {
+                    self.report_corruption(dir, &error)?;
                 }
             }
         }
-        self.bar.inc(bytes_below(dir));
+        self.bar.inc(dir_size(dir));
         Ok(())
     }
 
-    fn shard(&mut self, shard: manifest::Found) -> io::Result<()> {
-        self.found.manifests += 1;
-        let manifest = match shard.manifest {
+    fn check_shard(&mut self, check_shard: manifest::ManifestLocation) -> io::Result<()> {
+        self.counts.manifests += 1;
+        let manifest = match check_shard.manifest {
             Ok(manifest) => manifest,
-            Err(error) => return self.damaged(&shard.dir, &error),
+            Err(error) => return self.report_corruption(&check_shard.dir, &error),
         };
-        let files = ParquetFiles::new(self.disk.clone(), shard.dir.clone(), ReplicaId(0));
+        let files = ParquetFiles::new(self.disk.clone(), check_shard.dir.clone(), ReplicaId(0));
         for file in manifest.files.values() {
-            self.found.files += 1;
+            self.counts.files += 1;
             match files.verify(file) {
-                Ok(()) => self.found.rows += file.rows,
-                Err(error) => self.damaged(&shard.dir.join(&file.path), &error)?,
+                Ok(()) => self.counts.rows += file.rows,
+                Err(error) => self.report_corruption(&check_shard.dir.join(&file.path), &error)?,
             }
             self.bar.inc(file.bytes);
         }
@@ -127,50 +132,53 @@ impl Visit {
             Ok(list) => {
                 let orphans = manifest.orphans(list.iter().map(String::as_str)).len();
                 if orphans > 0 {
-                    self.note(
-                        &shard.dir,
-                        format!("{orphans} files that no manifest names; a started node removes them within about an hour"),
+                    self.report_note(
+                        &check_shard.dir,
+                        format!(
+                            "{orphans} orphaned files not referenced by the manifest; a running node deletes them within about an hour"
+                        ),
                     )?;
                 }
                 Ok(())
             }
-            Err(error) => self.damaged(&shard.dir, &error),
+            Err(error) => self.report_corruption(&check_shard.dir, &error),
         }
     }
 
-    fn damaged(&mut self, path: &Path, error: &dyn Display) -> io::Result<()> {
-        self.found.damaged += 1;
-        // The error names its file already in most cases; the place is repeated where it does not.
+    fn report_corruption(&mut self, path: &Path, error: &dyn Display) -> io::Result<()> {
+        self.counts.corrupt += 1;
+        // Most errors already contain the path. Prefix it only if it is missing.
         let text = error.to_string();
         let text = if text.contains(&*path.to_string_lossy()) { text } else { format!("{}: {text}", path.display()) };
-        self.bar.suspend(|| say(io::stdout(), &format!("damaged  {text}")))
+        self.bar.suspend(|| print_line(io::stdout(), &format!("corrupt  {text}")))
     }
 
-    fn note(&self, path: &Path, text: String) -> io::Result<()> {
-        self.bar.suspend(|| say(io::stdout(), &format!("note     {}: {text}", path.display())))
+    fn report_note(&self, path: &Path, text: String) -> io::Result<()> {
+        self.bar.suspend(|| print_line(io::stdout(), &format!("note     {}: {text}", path.display())))
     }
 }
 
-/// The folders of all logs: the metadata group's and each shard's.
-pub(super) fn logs_in(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
+/// Returns the WAL directories of the metadata group and of all shards.
+pub(super) fn list_wal_dirs(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let mut logs = vec![dir.join("meta").join("wal")];
     if let Ok(shards) = std::fs::read_dir(dir.join("shards")) {
-        let mut folders = shards.map(|entry| Ok(entry?.path().join("wal"))).collect::<std::io::Result<Vec<_>>>()?;
-        folders.sort();
-        logs.extend(folders);
+        let mut wal_dirs = shards.map(|entry| Ok(entry?.path().join("wal"))).collect::<std::io::Result<Vec<_>>>()?;
+        wal_dirs.sort();
+        logs.extend(wal_dirs);
     }
     logs.retain(|log| log.is_dir());
     Ok(logs)
 }
 
-fn bytes_below(dir: &Path) -> u64 {
+fn dir_size(dir: &Path) -> u64 {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     entries.filter_map(|entry| entry.metadata().ok()).map(|metadata| metadata.len()).sum()
 }
 
-fn progress_bar(logs: &[PathBuf], shards: &[manifest::Found]) -> ProgressBar {
-    let of_files = |shard: &manifest::Found| shard.manifest.as_ref().map_or(0, |m| m.files.values().map(|f| f.bytes).sum());
-    let total = logs.iter().map(|dir| bytes_below(dir)).sum::<u64>() + shards.iter().map(of_files).sum::<u64>();
+fn progress_bar(logs: &[PathBuf], shards: &[manifest::ManifestLocation]) -> ProgressBar {
+    let live_file_bytes =
+        |shard: &manifest::ManifestLocation| shard.manifest.as_ref().map_or(0, |m| m.files.values().map(|f| f.bytes).sum());
+    let total = logs.iter().map(|dir| dir_size(dir)).sum::<u64>() + shards.iter().map(live_file_bytes).sum::<u64>();
     let template = "{wide_bar} {bytes}/{total_bytes} · {bytes_per_sec} · {eta} left";
     ProgressBar::new(total).with_style(ProgressStyle::with_template(template).expect("the template is constant"))
 }

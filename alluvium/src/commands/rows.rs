@@ -1,7 +1,7 @@
-//! Rows that a command has itself, in the formats in which the server gives its answers.
+//! Output formats for rows that the CLI produces itself. They match the server's result formats.
 //!
-//! A table has the columns that fit a reader and is drawn on a terminal unless another format is asked for; the other
-//! formats are for programs and have every field.
+//! The table format, the default on a terminal, shows a subset of the columns. The machine-readable
+//! formats include every field.
 
 use std::io::{IsTerminal, Write};
 use std::sync::Arc;
@@ -12,49 +12,49 @@ use clap::ValueEnum;
 use parquet::arrow::ArrowWriter;
 use serde_json::Value;
 
-use crate::print::{Sheet, printable, terminal_width};
+use crate::print::{TextTable, escape_control_chars, terminal_width};
 
-/// What rows look like.
+/// Output format for rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Format {
-    /// A drawn table, for eyes
+pub(crate) enum OutputFormat {
+    /// Human-readable table
     Table,
-    /// Comma separated, with a header
+    /// Comma-separated values with a header row
     Csv,
-    /// One array of row objects
+    /// JSON array of objects
     Json,
-    /// One row object a line
+    /// One JSON object per line
     Jsonl,
-    /// A Parquet file
+    /// Parquet file
     Parquet,
-    /// An Arrow IPC stream
+    /// Arrow IPC stream
     Arrow,
 }
 
-impl Format {
-    /// What was asked for; else a table on a terminal, csv for whoever reads a pipe.
-    pub(super) fn or_usual(asked: Option<Format>) -> Format {
-        asked.unwrap_or(if std::io::stdout().is_terminal() { Format::Table } else { Format::Csv })
+impl OutputFormat {
+    /// Returns the requested format, or the default: a table on a terminal and CSV otherwise.
+    pub(super) fn or_default(requested: Option<OutputFormat>) -> OutputFormat {
+        requested.unwrap_or(if std::io::stdout().is_terminal() { OutputFormat::Table } else { OutputFormat::Csv })
     }
 
-    /// As the server calls it.
+    /// Returns the value of the server's `format` parameter.
     pub(super) fn name(self) -> &'static str {
         match self {
-            Format::Table => "table",
-            Format::Csv => "csv",
-            Format::Json => "json",
-            Format::Jsonl => "jsonl",
-            Format::Parquet => "parquet",
-            Format::Arrow => "arrow",
+            OutputFormat::Table => "table",
+            OutputFormat::Csv => "csv",
+            OutputFormat::Json => "json",
+            OutputFormat::Jsonl => "jsonl",
+            OutputFormat::Parquet => "parquet",
+            OutputFormat::Arrow => "arrow",
         }
     }
 }
 
-/// A field of rows, by its name and what it holds where it is not null.
+/// Name and type of a nullable output column.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Column {
     Text(&'static str),
-    /// Whole, and not below 0.
+    /// Unsigned integer.
     Number(&'static str),
 }
 
@@ -64,7 +64,7 @@ impl Column {
         name
     }
 
-    fn of(self, rows: &[Value]) -> ArrayRef {
+    fn to_array(self, rows: &[Value]) -> ArrayRef {
         let values = rows.iter().map(|row| &row[self.name()]);
         match self {
             Column::Text(_) => Arc::new(values.map(Value::as_str).collect::<StringArray>()),
@@ -72,72 +72,73 @@ impl Column {
         }
     }
 
-    fn is_in(self, row: &Value) -> bool {
+    fn is_valid_in(self, row: &Value) -> bool {
         row.get(self.name())
             .is_some_and(|value| value.is_null() || if let Column::Text(_) = self { value.is_string() } else { value.is_u64() })
     }
 }
 
-/// All fields of some kind of rows: a program gets the same columns, of the same types, however few rows there are.
+/// Schema of a command's output. Columns and types are fixed regardless of the number of rows.
 #[derive(Debug)]
-pub(super) struct Columns {
-    /// Those of a table, and the first ones elsewhere.
-    pub(super) shown: &'static [Column],
-    /// The names of those that a terminal without room for all goes without first.
-    pub(super) spare: &'static [&'static str],
-    /// For programs only.
-    pub(super) more: &'static [Column],
+pub(super) struct OutputSchema {
+    /// Columns shown in the table format. They come first in the other formats.
+    pub(super) table_columns: &'static [Column],
+    /// Names of the columns to hide first if the terminal is too narrow.
+    pub(super) hide_first: &'static [&'static str],
+    /// Columns included only in machine-readable formats.
+    pub(super) extra_columns: &'static [Column],
 }
 
-impl Columns {
-    /// The rows as a table for eyes.
-    pub(super) fn sheet(&self, rows: &[Value]) -> Sheet {
-        let names: Vec<&str> = self.shown.iter().map(|column| column.name()).collect();
-        let cells = rows.iter().map(|row| names.iter().map(|name| cell(&row[*name])).collect()).collect();
-        Sheet::of_words(&names, cells).with_spare(self.spare)
+impl OutputSchema {
+    /// Converts the rows to a human-readable table.
+    pub(super) fn to_table(&self, rows: &[Value]) -> TextTable {
+        let names: Vec<&str> = self.table_columns.iter().map(|column| column.name()).collect();
+        let cells = rows.iter().map(|row| names.iter().map(|name| format_cell(&row[*name])).collect()).collect();
+        TextTable::from_strings(&names, cells).with_hide_first(self.hide_first)
     }
 
     fn all(&self) -> impl Iterator<Item = Column> {
-        self.shown.iter().chain(self.more).copied()
+        self.table_columns.iter().chain(self.extra_columns).copied()
     }
 
-    fn are_those_of(&self, row: &Value) -> bool {
-        row.as_object().is_some_and(|fields| fields.len() == self.all().count()) && self.all().all(|column| column.is_in(row))
+    fn matches_row(&self, row: &Value) -> bool {
+        row.as_object().is_some_and(|fields| fields.len() == self.all().count()) && self.all().all(|column| column.is_valid_in(row))
     }
 
-    fn batch(&self, rows: &[Value]) -> anyhow::Result<RecordBatch> {
-        Ok(RecordBatch::try_from_iter_with_nullable(self.all().map(|column| (column.name(), column.of(rows), true)))?)
+    fn to_record_batch(&self, rows: &[Value]) -> anyhow::Result<RecordBatch> {
+        Ok(RecordBatch::try_from_iter_with_nullable(self.all().map(|column| (column.name(), column.to_array(rows), true)))?)
     }
 }
 
-/// Prints objects whose fields are these columns.
-pub(super) fn print(out: &mut impl Write, format: Format, columns: &Columns, rows: &[Value]) -> anyhow::Result<()> {
-    debug_assert!(rows.iter().all(|row| columns.are_those_of(row)), "{rows:?} are not of {columns:?}");
+/// Prints `rows`, which must be JSON objects with exactly the fields in `columns`.
+pub(super) fn print(out: &mut impl Write, format: OutputFormat, columns: &OutputSchema, rows: &[Value]) -> anyhow::Result<()> {
+    debug_assert!(rows.iter().all(|row| columns.matches_row(row)), "{rows:?} do not match {columns:?}");
     match format {
-        Format::Table => {
-            columns.sheet(rows).draw(out, terminal_width())?;
+        OutputFormat::Table => {
+            columns.to_table(rows).render(out, terminal_width())?;
         }
-        Format::Json => writeln!(out, "{}", serde_json::to_string_pretty(rows)?)?,
-        Format::Jsonl => {
+        OutputFormat::Json => writeln!(out, "{}", serde_json::to_string_pretty(rows)?)?,
+        OutputFormat::Jsonl => {
             for row in rows {
                 writeln!(out, "{row}")?;
             }
         }
-        Format::Csv => {
-            // Arrow's writer would make a mere text of a reader that has gone away.
+        OutputFormat::Csv => {
+            // Buffer the output: Arrow's CSV writer would turn a broken pipe into an untyped string
+            // error.
             let mut bytes = Vec::new();
-            arrow::csv::Writer::new(&mut bytes).write(&columns.batch(rows)?)?;
+            arrow::csv::Writer::new(&mut bytes).write(&columns.to_record_batch(rows)?)?;
             out.write_all(&bytes)?;
         }
-        Format::Parquet => {
-            let (batch, mut bytes) = (columns.batch(rows)?, Vec::new());
+        OutputFormat::Parquet => {
+            let (batch, mut bytes) = (columns.to_record_batch(rows)?, Vec::new());
             let mut writer = ArrowWriter::try_new(&mut bytes, batch.schema(), None)?;
             writer.write(&batch)?;
             writer.close()?;
             out.write_all(&bytes)?;
         }
-        Format::Arrow => {
-            let batch = columns.batch(rows)?;
+        OutputFormat::Arrow => {
+            let batch = columns.to_record_batch(rows)?;
             let mut writer = StreamWriter::try_new(&mut *out, &batch.schema())?;
             writer.write(&batch)?;
             writer.finish()?;
@@ -146,10 +147,10 @@ pub(super) fn print(out: &mut impl Write, format: Format, columns: &Columns, row
     Ok(out.flush()?)
 }
 
-fn cell(value: &Value) -> String {
+fn format_cell(value: &Value) -> String {
     match value {
         Value::Null => String::new(),
-        Value::String(text) => printable(text),
+        Value::String(text) => escape_control_chars(text),
         other => other.to_string(),
     }
 }
@@ -161,37 +162,41 @@ mod tests {
 
     use super::*;
 
-    fn printed(format: Format, rows: &[Value]) -> Vec<u8> {
+    fn render(format: OutputFormat, rows: &[Value]) -> Vec<u8> {
         let mut out = Vec::new();
-        let columns = Columns { shown: &[Column::Text("name"), Column::Number("rows")], spare: &[], more: &[Column::Text("path")] };
+        let columns = OutputSchema {
+            table_columns: &[Column::Text("name"), Column::Number("rows")],
+            hide_first: &[],
+            extra_columns: &[Column::Text("path")],
+        };
         print(&mut out, format, &columns, rows).unwrap();
         out
     }
 
     #[test]
-    fn programs_get_every_field_and_eyes_those_that_fit() {
+    fn machine_formats_have_all_fields_and_table_has_a_subset() {
         let rows = [json!({"name": "a, b", "rows": 7, "path": "/x"}), json!({"name": "c", "rows": null, "path": "/y"})];
-        let text = |format| String::from_utf8(printed(format, &rows)).unwrap();
-        assert_eq!(text(Format::Csv), "name,rows,path\n\"a, b\",7,/x\nc,,/y\n");
-        let lines: Vec<Value> = text(Format::Jsonl).lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+        let text = |format| String::from_utf8(render(format, &rows)).unwrap();
+        assert_eq!(text(OutputFormat::Csv), "name,rows,path\n\"a, b\",7,/x\nc,,/y\n");
+        let lines: Vec<Value> = text(OutputFormat::Jsonl).lines().map(|line| serde_json::from_str(line).unwrap()).collect();
         assert_eq!(lines, rows);
-        assert_eq!(serde_json::from_str::<Vec<Value>>(&text(Format::Json)).unwrap(), rows);
-        assert!(!text(Format::Table).contains("path"));
+        assert_eq!(serde_json::from_str::<Vec<Value>>(&text(OutputFormat::Json)).unwrap(), rows);
+        assert!(!text(OutputFormat::Table).contains("path"));
         let batches: Vec<RecordBatch> =
-            StreamReader::try_new(printed(Format::Arrow, &rows).as_slice(), None).unwrap().map(|b| b.unwrap()).collect();
+            StreamReader::try_new(render(OutputFormat::Arrow, &rows).as_slice(), None).unwrap().map(|b| b.unwrap()).collect();
         assert_eq!((batches[0].num_rows(), batches[0].num_columns()), (2, 3));
         assert!(batches[0].column(1).data_type().is_integer());
-        let file = bytes::Bytes::from(printed(Format::Parquet, &rows));
+        let file = bytes::Bytes::from(render(OutputFormat::Parquet, &rows));
         let reader = parquet::arrow::arrow_reader::ParquetRecordBatchReader::try_new(file, 10).unwrap();
         assert_eq!(reader.map(|b| b.unwrap().num_rows()).sum::<usize>(), 2);
     }
 
     #[test]
-    fn no_rows_have_the_same_columns() {
-        let schema = |rows: &[Value]| StreamReader::try_new(printed(Format::Arrow, rows).as_slice(), None).unwrap().schema();
+    fn empty_output_has_the_same_schema() {
+        let schema = |rows: &[Value]| StreamReader::try_new(render(OutputFormat::Arrow, rows).as_slice(), None).unwrap().schema();
         assert_eq!(schema(&[]), schema(&[json!({"name": "a", "rows": 7, "path": "/x"})]));
-        assert_eq!(printed(Format::Csv, &[]), b"name,rows,path\n");
-        assert_eq!(printed(Format::Jsonl, &[]), b"");
-        assert_eq!(printed(Format::Json, &[]), b"[]\n");
+        assert_eq!(render(OutputFormat::Csv, &[]), b"name,rows,path\n");
+        assert_eq!(render(OutputFormat::Jsonl, &[]), b"");
+        assert_eq!(render(OutputFormat::Json, &[]), b"[]\n");
     }
 }

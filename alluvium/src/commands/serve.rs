@@ -1,4 +1,4 @@
-//! `alluvium serve`: a node until SIGTERM or Ctrl-C.
+//! `alluvium serve`: runs a node until SIGTERM or Ctrl-C.
 
 use std::ffi::OsString;
 use std::io::{self, Write};
@@ -10,16 +10,17 @@ use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 
 use crate::config::{self, Settings};
-use crate::exit::Exit;
-use crate::node::{Node, PEERS_FILE, Ready};
+use crate::exit::ExitError;
+use crate::node::{Node, PEERS_FILE, StartupInfo};
 use crate::telemetry::{self, LogFormat};
-use crate::traces::Traces;
+use crate::traces::TraceExporter;
 
 #[derive(Args, Debug)]
-#[command(after_help = "Examples:\n  alluvium serve\n  alluvium serve --data-dir /var/lib/alluvium --listen 127.0.0.1:0 --log debug\n  \
-    alluvium config show        what is in effect, and why")]
+#[command(
+    after_help = "Examples:\n  alluvium serve\n  alluvium serve --data-dir /var/lib/alluvium --listen 127.0.0.1:0 --log debug\n  alluvium config show    print the effective settings and their sources"
+)]
 pub(super) struct ServeArgs {
-    /// File of settings [default: ./alluvium.toml, then /etc/alluvium/alluvium.toml, where they exist]
+    /// Configuration file [default: ./alluvium.toml or /etc/alluvium/alluvium.toml, if present]
     #[arg(long, env = "ALLUVIUM_CONFIG", value_name = "FILE")]
     config: Option<PathBuf>,
 
@@ -27,89 +28,94 @@ pub(super) struct ServeArgs {
     settings: Settings,
 }
 
-/// Set by `cluster dev` for its nodes: the process that they end with.
-pub(super) const PARENT: &str = "ALLUVIUM_DEV_PARENT";
+/// Environment variable through which `cluster dev` passes its PID to its nodes.
+pub(super) const PARENT_PID_ENV: &str = "ALLUVIUM_DEV_PARENT";
 
 pub(super) fn run(args: &ServeArgs, argv: &[OsString]) -> anyhow::Result<()> {
-    end_with_parent()?;
-    crate::system::give_up_huge_pages();
+    exit_with_parent()?;
+    crate::system::disable_huge_pages();
     let loaded = config::load(&super::command_line(), argv, &["serve"], args.config.as_deref())?;
-    refuse_a_search_for_nobody(&loaded.settings)?;
-    let runtime = crate::listen::threads::runtime()?;
+    ensure_cluster_is_discoverable(&loaded.settings)?;
+    let runtime = crate::listen::threads::build_runtime()?;
     let traces = {
-        let _inside = runtime.enter();
-        Traces::to_collector()
+        let _guard = runtime.enter();
+        TraceExporter::from_env()
     };
-    telemetry::start_logging(loaded.settings.log_format, &loaded.settings.log, traces.as_ref().ok().and_then(Option::as_ref))?;
+    telemetry::init_logging(loaded.settings.log_format, &loaded.settings.log, traces.as_ref().ok().and_then(Option::as_ref))?;
     let traces = traces.unwrap_or_else(|error| {
-        tracing::warn!(%error, "traces are not sent");
+        tracing::warn!(%error, "trace export disabled");
         None
     });
-    let served = runtime.block_on(serve(&loaded));
+    let result = runtime.block_on(serve(&loaded));
     if let Some(traces) = traces {
-        traces.end();
+        traces.shutdown();
     }
-    // Whatever still runs has had its time: a disk that hangs must not keep the process.
+    // Do not wait for the remaining tasks. They have had their grace period, and a hung disk must
+    // not keep the process alive.
     runtime.shutdown_background();
-    served
+    result
 }
 
-/// Where `cluster dev` started this node, it ends when that does, however that ends.
-fn end_with_parent() -> anyhow::Result<()> {
+/// If this node was started by `cluster dev`, requests SIGTERM for when that process exits for any
+/// reason.
+fn exit_with_parent() -> anyhow::Result<()> {
     use rustix::process::{Signal, getppid, set_parent_process_death_signal};
-    let Some(parent) = std::env::var(PARENT).ok().and_then(|pid| pid.parse::<i32>().ok()) else { return Ok(()) };
+    let Some(parent) = std::env::var(PARENT_PID_ENV).ok().and_then(|pid| pid.parse::<i32>().ok()) else { return Ok(()) };
     set_parent_process_death_signal(Some(Signal::TERM))?;
-    // It may have ended before this was asked for.
-    anyhow::ensure!(getppid().is_some_and(|pid| pid.as_raw_nonzero().get() == parent), "the 'cluster dev' that started this node is gone");
+    // The parent may have exited before the death signal was set.
+    anyhow::ensure!(
+        getppid().is_some_and(|pid| pid.as_raw_nonzero().get() == parent),
+        "the 'cluster dev' process that started this node has exited"
+    );
     Ok(())
 }
 
-/// A node with some of the roles belongs into a cluster; one that is not in any yet and knows nobody would look for ever.
-pub(super) fn refuse_a_search_for_nobody(settings: &Settings) -> Result<(), Exit> {
-    let is_in_one = ["meta", PEERS_FILE].iter().any(|name| settings.data_dir.join(name).exists());
-    if settings.roles == Roles::ALL || !settings.join.0.is_empty() || settings.bootstrap_expect.0.is_some() || is_in_one {
+/// Rejects a node that has only some roles, is not yet in a cluster and has no way to find one.
+/// Such a node would wait forever.
+pub(super) fn ensure_cluster_is_discoverable(settings: &Settings) -> Result<(), ExitError> {
+    let is_cluster_member = ["meta", PEERS_FILE].iter().any(|name| settings.data_dir.join(name).exists());
+    if settings.roles == Roles::ALL || !settings.join.0.is_empty() || settings.bootstrap_expect.0.is_some() || is_cluster_member {
         return Ok(());
     }
-    Err(Exit::Usage(format!(
-        "a node with the roles {} belongs into a cluster, and {} is in none yet: --join HOST:PORT names one; --bootstrap-expect 1 founds \
-         one; without --roles the node does everything itself",
+    Err(ExitError::Usage(format!(
+        "a node with roles {} must be part of a cluster, but {} does not belong to one yet; use --join HOST:PORT to join a cluster, --bootstrap-expect 1 to bootstrap one, or omit --roles to run standalone",
         settings.roles,
         settings.data_dir.display()
     )))
 }
 
-async fn serve(loaded: &config::Loaded) -> anyhow::Result<()> {
-    // The first one drains, a second one ends at once.
-    let mut signals = super::ToldToEnd::listen()?;
+async fn serve(loaded: &config::LoadedConfig) -> anyhow::Result<()> {
+    // The first signal starts a graceful shutdown. A second one exits immediately.
+    let mut signals = super::ShutdownSignals::install()?;
     let node = tokio::select! {
         node = Node::start(loaded) => node?,
-        // Nothing was promised yet: there is nothing to drain.
+        // No request has been accepted yet, so there is nothing to drain.
         _ = signals.next() => return Ok(()),
     };
-    announce(&loaded.settings, node.ready());
+    print_ready_banner(&loaded.settings, node.startup_info());
     tokio::select! {
-        why = node.failed() => {
+        reason = node.wait_for_failure() => {
             node.abandon();
-            Err(Exit::Failed(why).into())
+            Err(ExitError::Failed(reason).into())
         }
         signal = signals.next() => {
-            tracing::info!(signal, "stopping: requests under way are answered first");
+            tracing::info!(signal, "shutting down; draining in-flight requests");
             tokio::select! {
                 () = node.stop() => Ok(()),
-                () = signals.another() => Err(Exit::Interrupted.into()),
+                () = signals.wait_for_second_signal() => Err(ExitError::Interrupted.into()),
             }
         }
     }
 }
 
-/// Says on standard error that the node is ready; not a log line, so that no filter hides it.
-fn announce(settings: &Settings, ready: &Ready) {
-    let Ready { url, needs_token, shards, is_new, free_bytes, took, .. } = ready;
+/// Prints the readiness banner to stderr. It bypasses the logger so that no log filter can hide it.
+fn print_ready_banner(settings: &Settings, ready: &StartupInfo) {
+    let StartupInfo { url, needs_token, shards, is_new, free_bytes, startup_time: took, .. } = ready;
     let mut err = io::stderr().lock();
-    // Nobody may be reading; the node runs all the same.
+    // The node keeps running even if stderr is closed.
     let _ = match settings.log_format {
         LogFormat::Json => {
-            // As in log lines, so that whoever collects those takes it for one.
+            // Use the same fields as log lines, so that log collectors can parse it.
             let mut timestamp = String::new();
             let _ = SystemTime.format_time(&mut Writer::new(&mut timestamp));
             let line = serde_json::json!({
@@ -119,13 +125,12 @@ fn announce(settings: &Settings, ready: &Ready) {
             writeln!(err, "{line}")
         }
         LogFormat::Text => {
-            let age = if *is_new { "new" } else { "opened" };
-            let auth = if *needs_token { "on: requests need an access token" } else { "off (loopback only)" };
+            let dir_state = if *is_new { "new" } else { "existing" };
+            let auth = if *needs_token { "on (access token required)" } else { "off (loopback only)" };
             let free = free_bytes.map(|bytes| format!("; {:.1} GB free", bytes as f64 / 1e9)).unwrap_or_default();
             writeln!(
                 err,
-                "alluvium {} · node {} · {shards} shards\n  data  {} ({age}{free})\n  http  {url}  line protocol, SQL, /metrics\n  \
-                 auth  {auth}\nready on {url} in {:.0} ms · try: alluvium simulate --url {url} · Ctrl-C stops cleanly",
+                "alluvium {} · node {} · {shards} shards\n  data  {} ({dir_state}{free})\n  http  {url}  line protocol, SQL, /metrics\n  auth  {auth}\nready on {url} in {:.0} ms · try: alluvium simulate --url {url} · press Ctrl-C to stop",
                 env!("CARGO_PKG_VERSION"),
                 settings.node_id,
                 settings.data_dir.display(),

@@ -1,4 +1,5 @@
-//! `alluvium simulate`: a fleet of devices that writes and can check what it wrote.
+//! `alluvium simulate`: generates load from simulated devices and optionally verifies the stored
+//! data.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
@@ -12,14 +13,14 @@ use clap::Args;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use indicatif::{ProgressBar, ProgressState, ProgressStyle};
-use simulator::{Ended, Fleet, FleetOptions, KindName, Ledger, Progress, Report, SendError, SendOptions, Verdict};
+use simulator::{DeviceKind, Fleet, FleetOptions, Ledger, Progress, Report, RunOutcome, SendError, SendOptions, VerificationResult};
 
-use super::say;
+use super::print_line;
 use crate::client;
-use crate::config::Span;
-use crate::exit::Exit;
+use crate::config::HumanDuration;
+use crate::exit::ExitError;
 use crate::machine;
-use crate::print::thousands;
+use crate::print::format_thousands;
 use crate::tls;
 
 #[derive(Args, Debug)]
@@ -27,75 +28,76 @@ use crate::tls;
     alluvium simulate --duration 60s --rate 20000 --late 5 --duplicate 2\n  \
     alluvium simulate --points 1000 --seed 7 --out points.lp")]
 pub(super) struct SimulateArgs {
-    /// Devices, spread evenly over the kinds
+    /// Number of devices, divided evenly among the device kinds
     #[arg(long, value_name = "N", default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(1..))]
     devices: u32,
 
-    /// Kinds of device: phone, watch, car, fridge, tv; each writes a table of its name
-    #[arg(long, value_name = "KIND,...", value_delimiter = ',', default_value = "phone,watch", value_parser = kind)]
-    kinds: Vec<KindName>,
+    /// Device kinds: phone, watch, car, fridge, tv; each kind writes to a table of the same name
+    #[arg(long, value_name = "KIND,...", value_delimiter = ',', default_value = "phone,watch", value_parser = parse_kind)]
+    kinds: Vec<DeviceKind>,
 
-    /// Lines to write, duplicates included [default: 100000 unless --duration is given]
+    /// Number of lines to write, including duplicates [default: 100000 unless --duration is set]
     #[arg(long, value_name = "N", conflicts_with = "duration")]
     points: Option<u64>,
 
-    /// How long to make points, in real time; what devices still hold back then follows
+    /// Wall-clock time to generate points for; points that devices have buffered are sent
+    /// afterwards
     #[arg(long, value_name = "DURATION")]
-    duration: Option<Span>,
+    duration: Option<HumanDuration>,
 
     /// Simulated time between two reports of a device
     #[arg(long, value_name = "DURATION", default_value = "10s")]
-    interval: Span,
+    interval: HumanDuration,
 
-    /// Lines per second [default: as fast as they are acknowledged, or written]
-    #[arg(long, value_name = "POINTS_PER_S", value_parser = rate)]
+    /// Rate limit in lines per second [default: unlimited]
+    #[arg(long, value_name = "POINTS_PER_S", value_parser = parse_rate)]
     rate: Option<f64>,
 
-    /// Same seed, same bytes
+    /// Random seed; the same seed generates identical data
     #[arg(long, value_name = "S", default_value_t = 1)]
     seed: u64,
 
-    /// Simulated start: RFC 3339 or nanoseconds since 1970
-    #[arg(long, value_name = "TIME", default_value = "2026-01-01T00:00:00Z", allow_negative_numbers = true, value_parser = start)]
+    /// Simulated start time, as RFC 3339 or nanoseconds since the Unix epoch
+    #[arg(long, value_name = "TIME", default_value = "2026-01-01T00:00:00Z", allow_negative_numbers = true, value_parser = parse_start_time)]
     start: i64,
 
-    /// Lines per request; with --rate those of a tenth of a second at most
+    /// Lines per request; with --rate, a request holds at most 100 ms worth of lines
     #[arg(long, value_name = "LINES", default_value_t = 5_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     batch: u32,
 
-    /// Requests in flight
+    /// Number of concurrent requests
     #[arg(long, value_name = "N", default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=1_024))]
     connections: u32,
 
-    /// Compress request bodies, or what --out writes
+    /// Compress request bodies, or the output of --out, with gzip
     #[arg(long)]
     gzip: bool,
 
-    /// Lines in a hundred that arrive late
-    #[arg(long, value_name = "PCT", default_value_t = 0.0, value_parser = percent)]
+    /// Percentage of lines that arrive late
+    #[arg(long, value_name = "PCT", default_value_t = 0.0, value_parser = parse_percent)]
     late: f64,
 
-    /// Lines in a hundred that are sent a second time
-    #[arg(long, value_name = "PCT", default_value_t = 0.0, value_parser = percent)]
+    /// Percentage of lines that are sent twice
+    #[arg(long, value_name = "PCT", default_value_t = 0.0, value_parser = parse_percent)]
     duplicate: f64,
 
-    /// Devices in a hundred that go silent and then send what they buffered
-    #[arg(long, value_name = "PCT", default_value_t = 0.0, value_parser = percent)]
+    /// Percentage of devices that go offline and later send their buffered points
+    #[arg(long, value_name = "PCT", default_value_t = 0.0, value_parser = parse_percent)]
     offline: f64,
 
-    /// Servers, used in turn
+    /// Server URLs, used round-robin
     #[arg(long, env = "ALLUVIUM_URL", value_name = "URL,...", value_delimiter = ',', default_value = "http://127.0.0.1:2558")]
     url: Vec<String>,
 
-    /// The database; --verify expects nothing else in the tables
+    /// Database name; --verify expects its tables to contain no other data
     #[arg(long, env = "ALLUVIUM_DB", value_name = "NAME", default_value = "default")]
     db: String,
 
-    /// Access token, where the server wants one
-    #[arg(long, env = "ALLUVIUM_TOKEN", value_name = "TOKEN", hide_env_values = true, value_parser = client::secret)]
+    /// Access token, if the server requires one
+    #[arg(long, env = "ALLUVIUM_TOKEN", value_name = "TOKEN", hide_env_values = true, value_parser = client::parse_token)]
     token: Option<String>,
 
-    /// Authorities that may vouch for https servers, PEM [default: the system's]
+    /// CA certificates for verifying HTTPS servers, in PEM format [default: system trust store]
     #[arg(long, env = "ALLUVIUM_CA_FILE", value_name = "FILE")]
     ca_file: Option<PathBuf>,
 
@@ -103,67 +105,70 @@ pub(super) struct SimulateArgs {
     #[arg(long, value_name = "FILE|-", conflicts_with_all = ["verify", "report"])]
     out: Option<PathBuf>,
 
-    /// Read everything back at the end and compare
+    /// Read all data back after the run and compare it with the acknowledged writes
     #[arg(long)]
     verify: bool,
 
-    /// Write the figures of the run to a file, as JSON
+    /// Write the run's statistics to a JSON file
     #[arg(long, value_name = "FILE")]
     report: Option<PathBuf>,
 
-    /// Give up when servers that were there have answered nothing for so long
+    /// Abort if previously reachable servers have not responded for this long
     #[arg(long, value_name = "DURATION", default_value = "60s")]
-    patience: Span,
+    patience: HumanDuration,
 }
 
 const DEFAULT_POINTS: u64 = 100_000;
-/// A run begins after so long, whether or not the servers have said what their tables hold.
-const LOOK_BEFORE: Duration = Duration::from_secs(10);
+/// Timeout for counting the pre-existing rows. The run starts regardless of the outcome.
+const INITIAL_COUNT_TIMEOUT: Duration = Duration::from_secs(10);
 
-fn kind(text: &str) -> Result<KindName, String> {
-    KindName::ALL.into_iter().find(|k| k.table() == text).ok_or_else(|| "no such kind: phone, watch, car, fridge, tv".to_owned())
+fn parse_kind(text: &str) -> Result<DeviceKind, String> {
+    DeviceKind::ALL
+        .into_iter()
+        .find(|k| k.table() == text)
+        .ok_or_else(|| "unknown device kind; expected phone, watch, car, fridge or tv".to_owned())
 }
 
-fn rate(text: &str) -> Result<f64, String> {
-    text.parse().ok().filter(|r: &f64| r.is_finite() && *r > 0.0).ok_or_else(|| "a rate is a number above 0".to_owned())
+fn parse_rate(text: &str) -> Result<f64, String> {
+    text.parse().ok().filter(|r: &f64| r.is_finite() && *r > 0.0).ok_or_else(|| "expected a number greater than 0".to_owned())
 }
 
-fn percent(text: &str) -> Result<f64, String> {
-    text.parse().ok().filter(|p: &f64| (0.0..=100.0).contains(p)).ok_or_else(|| "a share is a number from 0 to 100".to_owned())
+fn parse_percent(text: &str) -> Result<f64, String> {
+    text.parse().ok().filter(|p: &f64| (0.0..=100.0).contains(p)).ok_or_else(|| "expected a percentage between 0 and 100".to_owned())
 }
 
-fn start(text: &str) -> Result<i64, String> {
+fn parse_start_time(text: &str) -> Result<i64, String> {
     if let Ok(ns) = text.parse::<i64>() {
         return Ok(ns);
     }
     arrow::compute::kernels::cast_utils::string_to_timestamp_nanos(text)
-        .map_err(|_| "write it like 2026-01-01T00:00:00Z, or as nanoseconds since 1970".to_owned())
+        .map_err(|_| "expected a timestamp such as 2026-01-01T00:00:00Z, or nanoseconds since the Unix epoch".to_owned())
 }
 
 pub(super) async fn run(args: SimulateArgs) -> anyhow::Result<()> {
     let progress = Arc::new(Progress::default());
-    let done = super::interruptible(simulate(args, progress.clone())).await;
-    if matches!(&done, Err(error) if matches!(error.downcast_ref(), Some(Exit::Interrupted))) && progress.bytes.load(Relaxed) > 0 {
-        let (acknowledged, refused) = (thousands(progress.acknowledged.load(Relaxed)), thousands(progress.refused.load(Relaxed)));
-        // Nobody may listen any more.
-        let _ = writeln!(io::stderr(), "acknowledged {acknowledged} · refused {refused} · of lines under way it is not known");
+    let result = super::interruptible(simulate(args, progress.clone())).await;
+    if matches!(&result, Err(error) if matches!(error.downcast_ref(), Some(ExitError::Interrupted))) && progress.bytes.load(Relaxed) > 0 {
+        let (acknowledged, rejected) =
+            (format_thousands(progress.acknowledged.load(Relaxed)), format_thousands(progress.rejected.load(Relaxed)));
+        // Stderr may be closed.
+        let _ = writeln!(io::stderr(), "acknowledged {acknowledged} · rejected {rejected} · outcome of in-flight lines unknown");
     }
-    done
+    result
 }
 
 async fn simulate(args: SimulateArgs, progress: Arc<Progress>) -> anyhow::Result<()> {
-    let room_for = machine::memory_bytes() / Fleet::DEVICE_BYTES;
-    if u64::from(args.devices) > room_for {
-        let (devices, room_for) = (thousands(args.devices.into()), thousands(room_for));
-        let why =
-            format!("{devices} devices do not fit into this machine's memory, which has room for {room_for} at most: give fewer --devices");
-        return Err(Exit::Usage(why).into());
+    let max_devices = machine::memory_bytes() / Fleet::DEVICE_BYTES;
+    if u64::from(args.devices) > max_devices {
+        let (devices, max_devices) = (format_thousands(args.devices.into()), format_thousands(max_devices));
+        let reason = format!("not enough memory for {devices} devices: at most {max_devices} fit on this machine; reduce --devices");
+        return Err(ExitError::Usage(reason).into());
     }
     let fleet = FleetOptions {
         devices: args.devices,
         kinds: args.kinds.clone(),
         points: args.points.or(args.duration.is_none().then_some(DEFAULT_POINTS)),
-        interval_ns: i64::try_from(args.interval.0.as_nanos()).context("the interval is too long")?,
+        interval_ns: i64::try_from(args.interval.0.as_nanos()).context("--interval is too long")?,
         start_ns: args.start,
         seed: args.seed,
         late_pct: args.late,
@@ -171,63 +176,73 @@ async fn simulate(args: SimulateArgs, progress: Arc<Progress>) -> anyhow::Result
         offline_pct: args.offline,
     };
     if let Some(out) = args.out {
-        let writing = Writing { duration: args.duration.map(|d| d.0), rate: args.rate, gzip: args.gzip };
-        // It blocks: not on the thread that listens for Ctrl-C.
-        return tokio::task::spawn_blocking(move || writing.write(fleet, &out)).await?;
+        let writer = LineFileWriter { duration: args.duration.map(|d| d.0), rate: args.rate, gzip: args.gzip };
+        // Run on a blocking thread so that Ctrl-C is still handled.
+        return tokio::task::spawn_blocking(move || writer.write(fleet, &out)).await?;
     }
-    let send = SendOptions {
+    let send_options = SendOptions {
         urls: args.url.clone(),
         database: args.db.clone(),
         token: args.token.clone(),
-        tls: trusted(&args.url, args.ca_file.as_deref())?,
+        tls: tls_config_for(&args.url, args.ca_file.as_deref())?,
         batch_lines: args.batch as usize,
         connections: args.connections as usize,
         gzip: args.gzip,
         rate: args.rate,
         duration: args.duration.map(|d| d.0),
-        patience: args.patience.0,
+        retry_timeout: args.patience.0,
     };
-    // A run may take hours: whether its figures can be kept is found out before.
+    // A run may take hours, so check up front that the report file is writable.
     let file = args.report.map(ReportFile::open).transpose()?;
-    let rows_before = if args.verify { rows_before(&send, &args.kinds).await } else { None };
-    let (mut report, mut played, mut ended_early) = play_to_the_end(fleet, send, progress).await?;
+    let rows_before = if args.verify { count_existing_rows(&send_options, &args.kinds).await } else { None };
+    let (mut report, mut simulation, mut abort_error) = run_simulation_allow_abort(fleet, send_options, progress).await?;
     report.rows_before = rows_before;
-    if args.verify && ended_early.is_none() {
-        match played.verify().await {
-            Ok(verdict) => report.verdict = Some(verdict),
-            Err(error) => ended_early = Some(error),
+    if args.verify && abort_error.is_none() {
+        match simulation.verify().await {
+            Ok(verification) => report.verdict = Some(verification),
+            Err(error) => abort_error = Some(error),
         }
     }
-    let verdict = report.verdict;
-    // Where that fails they are still told.
-    let kept = file.map_or(Ok(()), |file| file.keep(&report));
-    say(io::stdout(), &summary(&report))?;
-    if let Some(verdict) = &verdict {
-        say(io::stdout(), &verdict_line(verdict))?;
+    let verification = report.verdict;
+    // Print the summary even if saving the report fails.
+    let save_result = file.map_or(Ok(()), |file| file.save(&report));
+    print_line(io::stdout(), &format_summary(&report))?;
+    if let Some(verification) = &verification {
+        print_line(io::stdout(), &format_verification(verification))?;
         if rows_before != Some(0) {
-            let before = rows_before.map_or_else(|| "it is not known how many".to_owned(), thousands);
-            let advice = "--db NAME with a new name gives a run tables of its own";
-            say(io::stderr(), &format!("{before} rows were there before this run: of these the check proves nothing\n  {advice}"))?;
+            let existing = rows_before.map_or_else(|| "an unknown number of".to_owned(), format_thousands);
+            let hint = "hint: pass --db with a new database name to start from empty tables";
+            print_line(
+                io::stderr(),
+                &format!("{existing} rows existed before this run; verification proves nothing about them\n  {hint}"),
+            )?;
         }
     }
-    if let Some(refusal) = &report.first_refusal {
-        say(io::stderr(), &format!("first refusal: {refusal}"))?;
+    if let Some(rejection) = &report.first_rejection {
+        print_line(io::stderr(), &format!("first rejection: {rejection}"))?;
     }
-    if let Some(error) = ended_early {
+    if let Some(error) = abort_error {
         return Err(error);
     }
-    if verdict.is_some_and(|v| !v.holds()) {
-        return Err(Exit::Failed("what was read back is not what was acknowledged: see the line above".to_owned()).into());
+    if verification.is_some_and(|v| !v.is_ok()) {
+        return Err(ExitError::Failed(
+            "verification failed: the stored data does not match the acknowledged writes (see the counts above)".to_owned(),
+        )
+        .into());
     }
-    kept?;
-    match (report.acknowledged, report.refused, report.unknown) {
+    save_result?;
+    match (report.acknowledged, report.rejected, report.unknown) {
         (_, 0, 0) => Ok(()),
-        (0, refused, 0) => Err(Exit::Failed(format!("all {} lines were refused", thousands(refused))).into()),
-        (_, refused, unknown) => Err(Exit::Partly(format!("{} lines were refused or have no answer", thousands(refused + unknown))).into()),
+        (0, rejected, 0) => Err(ExitError::Failed(format!("all {} lines were rejected", format_thousands(rejected))).into()),
+        (_, rejected, unknown) => {
+            Err(ExitError::Partial(format!("{} lines were rejected or have an unknown outcome", format_thousands(rejected + unknown)))
+                .into())
+        }
     }
 }
 
-/// The file for the figures of a run. Until there are any, those of the last run stay; where there was no file, there is none again.
+/// Output file of `--report`. Existing contents are preserved until the new report is saved. A
+/// newly created file is deleted if no report is saved.
 struct ReportFile {
     path: PathBuf,
     file: File,
@@ -242,11 +257,11 @@ impl ReportFile {
         Ok(ReportFile { path, file, is_new })
     }
 
-    fn keep(mut self, report: &Report) -> anyhow::Result<()> {
+    fn save(mut self, report: &Report) -> anyhow::Result<()> {
         let text = serde_json::to_string_pretty(report)?;
-        // A pipe and a device have no length.
-        let emptied = if self.path.is_file() { self.file.set_len(0) } else { Ok(()) };
-        let written = emptied.and_then(|()| say(&self.file, &text));
+        // Pipes and devices cannot be truncated.
+        let truncated = if self.path.is_file() { self.file.set_len(0) } else { Ok(()) };
+        let written = truncated.and_then(|()| print_line(&self.file, &text));
         written.with_context(|| format!("could not write {}", self.path.display()))?;
         self.is_new = false;
         Ok(())
@@ -256,155 +271,161 @@ impl ReportFile {
 impl Drop for ReportFile {
     fn drop(&mut self) {
         if self.is_new {
-            // An empty file that stays does no harm.
+            // A leftover empty file is harmless.
             let _ = std::fs::remove_file(&self.path);
         }
     }
 }
 
-/// How many rows the fleet's tables hold already, where that can be found out: a run does not wait for it for long.
-async fn rows_before(send: &SendOptions, kinds: &[KindName]) -> Option<u64> {
-    tokio::time::timeout(LOOK_BEFORE, simulator::rows(send, kinds)).await.ok()?.ok()
+/// Counts the rows that already exist in the fleet's tables. Returns `None` on error or timeout.
+async fn count_existing_rows(send_options: &SendOptions, kinds: &[DeviceKind]) -> Option<u64> {
+    tokio::time::timeout(INITIAL_COUNT_TIMEOUT, simulator::count_rows(send_options, kinds)).await.ok()?.ok()
 }
 
-/// Whom connections trust, where there are any over TLS.
-pub(super) fn trusted(urls: &[String], ca_file: Option<&Path>) -> anyhow::Result<Option<Arc<rustls::ClientConfig>>> {
-    let any = urls.iter().any(|url| url.starts_with("https:"));
-    Ok(any.then(|| tls::trust(ca_file)).transpose().map_err(client::Error::from)?)
+/// Returns the TLS client configuration if any URL uses HTTPS.
+pub(super) fn tls_config_for(urls: &[String], ca_file: Option<&Path>) -> anyhow::Result<Option<Arc<rustls::ClientConfig>>> {
+    let uses_tls = urls.iter().any(|url| url.starts_with("https:"));
+    Ok(uses_tls.then(|| tls::build_client_config(ca_file)).transpose().map_err(client::Error::from)?)
 }
 
-/// A run that can be checked.
-pub(super) struct Played {
-    send: SendOptions,
-    kinds: Vec<KindName>,
+/// Finished simulation run that can be verified.
+pub(super) struct SimulationRun {
+    send_options: SendOptions,
+    kinds: Vec<DeviceKind>,
     ledger: Ledger,
     progress: Arc<Progress>,
 }
 
-/// Runs the fleet with a progress line. An error: it ended early.
-pub(super) async fn play(fleet: FleetOptions, send: SendOptions) -> anyhow::Result<(Report, Played)> {
-    let (report, played, ended_early) = play_to_the_end(fleet, send, Arc::default()).await?;
-    ended_early.map_or(Ok((report, played)), Err)
+/// Runs the simulation with a progress bar. Fails if the run is aborted.
+pub(super) async fn run_simulation(fleet: FleetOptions, send_options: SendOptions) -> anyhow::Result<(Report, SimulationRun)> {
+    let (report, simulation, abort_error) = run_simulation_allow_abort(fleet, send_options, Arc::default()).await?;
+    abort_error.map_or(Ok((report, simulation)), Err)
 }
 
-/// Runs the fleet with a progress line, and tells why it ended early, if it did.
-async fn play_to_the_end(
+/// Runs the simulation with a progress bar. If the run is aborted, returns the partial results
+/// together with the error.
+async fn run_simulation_allow_abort(
     fleet: FleetOptions,
-    send: SendOptions,
+    send_options: SendOptions,
     progress: Arc<Progress>,
-) -> anyhow::Result<(Report, Played, Option<anyhow::Error>)> {
+) -> anyhow::Result<(Report, SimulationRun, Option<anyhow::Error>)> {
     let kinds = fleet.kinds.clone();
-    let bar = bar_of_lines(fleet.points, "writing");
-    let watching = watch(
+    let bar = line_progress_bar(fleet.points, "writing");
+    let updater = spawn_progress_updater(
         bar,
         progress.clone(),
-        |p| p.answered.load(Relaxed),
-        |p| format!("· {} refused, {} sent again", thousands(p.refused.load(Relaxed)), thousands(p.retries.load(Relaxed))),
+        |p| p.completed.load(Relaxed),
+        |p| format!("· {} rejected, {} retried", format_thousands(p.rejected.load(Relaxed)), format_thousands(p.retries.load(Relaxed))),
     );
-    let done = simulator::run(fleet, send.clone(), progress.clone()).await;
-    drop(watching);
-    let Ended { report, ledger, failure: why } = done.map_err(failure)?;
-    Ok((report, Played { send, kinds, ledger, progress }, why.map(failure)))
+    let result = simulator::run(fleet, send_options.clone(), progress.clone()).await;
+    drop(updater);
+    let RunOutcome { report, ledger, failure: reason } = result.map_err(map_send_error)?;
+    Ok((report, SimulationRun { send_options, kinds, ledger, progress }, reason.map(map_send_error)))
 }
 
-impl Played {
-    /// Reads everything back with a progress line, and compares.
-    pub(super) async fn verify(&mut self) -> anyhow::Result<Verdict> {
-        let bar = bar_of_lines(Some(self.ledger.len() as u64), "reading back");
-        let watching = watch(bar, self.progress.clone(), |p| p.checked.load(Relaxed), |_| String::new());
-        let verdict = simulator::verify(&self.send, &self.kinds, &mut self.ledger, &self.progress).await;
-        drop(watching);
-        verdict.map_err(failure)
+impl SimulationRun {
+    /// Reads all data back, with a progress bar, and compares it with the ledger.
+    pub(super) async fn verify(&mut self) -> anyhow::Result<VerificationResult> {
+        let bar = line_progress_bar(Some(self.ledger.len() as u64), "verifying");
+        let updater = spawn_progress_updater(bar, self.progress.clone(), |p| p.verified.load(Relaxed), |_| String::new());
+        let verification = simulator::verify(&self.send_options, &self.kinds, &mut self.ledger, &self.progress).await;
+        drop(updater);
+        verification.map_err(map_send_error)
     }
 }
 
-fn failure(error: SendError) -> anyhow::Error {
+fn map_send_error(error: SendError) -> anyhow::Error {
     match error {
-        SendError::Unreachable { .. } | SendError::Untrusted { .. } | SendError::TookNothing { .. } => {
-            Exit::Unreachable(error.to_string()).into()
+        SendError::Unreachable { .. } | SendError::Untrusted { .. } | SendError::NoProgress { .. } => {
+            ExitError::Unreachable(error.to_string()).into()
         }
-        SendError::BadUrl { .. } | SendError::OutOfTime => Exit::Usage(error.to_string()).into(),
+        SendError::InvalidUrl { .. } | SendError::TimeOverflow => ExitError::Usage(error.to_string()).into(),
         SendError::ReadBack(_) => error.into(),
     }
 }
 
-fn bar_of_lines(lines: Option<u64>, what: &'static str) -> ProgressBar {
+fn line_progress_bar(lines: Option<u64>, label: &'static str) -> ProgressBar {
     let (bar, style) = match lines {
         Some(lines) => (ProgressBar::new(lines), "{prefix} {wide_bar} {human_pos}/{human_len} lines · {rate} · {eta} left {msg}"),
         None => (ProgressBar::new_spinner(), "{prefix} {spinner} {human_pos} lines · {rate} · {elapsed} {msg}"),
     };
     let rate = |state: &ProgressState, out: &mut dyn std::fmt::Write| {
-        // A bar that cannot be drawn is no reason to stop.
-        let _ = write!(out, "{}/s", thousands(state.per_sec() as u64));
+        // Ignore errors from drawing the progress bar.
+        let _ = write!(out, "{}/s", format_thousands(state.per_sec() as u64));
     };
     let style = ProgressStyle::with_template(style).expect("the template is constant").with_key("rate", rate);
-    bar.with_prefix(what).with_style(style)
+    bar.with_prefix(label).with_style(style)
 }
 
-/// A progress line that is drawn until this is dropped, and gone then: also where the work was left by a Ctrl-C.
-struct Watching {
+/// Guard that updates a progress bar and clears it on drop, including after Ctrl-C.
+struct ProgressUpdater {
     bar: ProgressBar,
-    drawing: tokio::task::JoinHandle<()>,
+    task: tokio::task::JoinHandle<()>,
 }
 
-impl Drop for Watching {
+impl Drop for ProgressUpdater {
     fn drop(&mut self) {
-        self.drawing.abort();
+        self.task.abort();
         self.bar.finish_and_clear();
     }
 }
 
-fn watch(bar: ProgressBar, progress: Arc<Progress>, position: fn(&Progress) -> u64, message: fn(&Progress) -> String) -> Watching {
-    let drawn = bar.clone();
-    let drawing = tokio::spawn(async move {
+fn spawn_progress_updater(
+    bar: ProgressBar,
+    progress: Arc<Progress>,
+    position: fn(&Progress) -> u64,
+    message: fn(&Progress) -> String,
+) -> ProgressUpdater {
+    let task_bar = bar.clone();
+    let task = tokio::spawn(async move {
         let mut ticks = tokio::time::interval(Duration::from_millis(100));
         loop {
             ticks.tick().await;
-            drawn.set_position(position(&progress));
-            drawn.set_message(message(&progress));
+            task_bar.set_position(position(&progress));
+            task_bar.set_message(message(&progress));
         }
     });
-    Watching { bar, drawing }
+    ProgressUpdater { bar, task }
 }
 
-pub(super) fn summary(report: &Report) -> String {
+pub(super) fn format_summary(report: &Report) -> String {
     format!(
-        "acknowledged {} · refused {} · unknown {} · {} points/s · p50 {:.1} ms · p99 {:.1} ms",
-        thousands(report.acknowledged),
-        thousands(report.refused),
-        thousands(report.unknown),
-        thousands(report.points_per_second as u64),
+        "acknowledged {} · rejected {} · unknown {} · {} points/s · p50 {:.1} ms · p99 {:.1} ms",
+        format_thousands(report.acknowledged),
+        format_thousands(report.rejected),
+        format_thousands(report.unknown),
+        format_thousands(report.points_per_second as u64),
         report.p50_us as f64 / 1000.0,
         report.p99_us as f64 / 1000.0,
     )
 }
 
-pub(super) fn verdict_line(verdict: &Verdict) -> String {
+pub(super) fn format_verification(verification: &VerificationResult) -> String {
     format!(
         "lost {} · invented {} · altered {} · doubled {}",
-        thousands(verdict.lost),
-        thousands(verdict.invented),
-        thousands(verdict.altered),
-        thousands(verdict.doubled)
+        format_thousands(verification.lost),
+        format_thousands(verification.invented),
+        format_thousands(verification.altered),
+        format_thousands(verification.doubled)
     )
 }
 
-/// Bytes of lines gathered before they are written.
+/// Number of bytes buffered before a write.
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// With a rate lines are written so often: the rate is kept, not only its average.
-const STEP: Duration = Duration::from_millis(100);
-/// No line waits longer for its turn.
-const LONGEST_PAUSE_S: f64 = 1e9;
+/// Flush interval when rate limiting, which keeps the output steady instead of bursty.
+const FLUSH_INTERVAL: Duration = Duration::from_millis(100);
+/// Upper limit on the delay of a line, in seconds. Prevents `Duration` overflow.
+const MAX_DELAY_SECS: f64 = 1e9;
 
-/// How lines are written instead of sent.
-struct Writing {
+/// Writer for `--out`, which sends the generated lines to a file instead of a server.
+struct LineFileWriter {
     duration: Option<Duration>,
     rate: Option<f64>,
     gzip: bool,
 }
 
-impl Writing {
+impl LineFileWriter {
     fn write(&self, fleet: FleetOptions, out: &Path) -> anyhow::Result<()> {
         let mut sink: Box<dyn Write> = if out == Path::new("-") {
             Box::new(io::stdout().lock())
@@ -416,41 +437,41 @@ impl Writing {
         let written = match self.gzip {
             false => self.write_all(&mut fleet, &mut sink),
             true => {
-                let mut packed = GzEncoder::new(&mut sink, Compression::fast());
-                self.write_all(&mut fleet, &mut packed).and_then(|()| packed.finish().map(|_| ()))
+                let mut encoder = GzEncoder::new(&mut sink, Compression::fast());
+                self.write_all(&mut fleet, &mut encoder).and_then(|()| encoder.finish().map(|_| ()))
             }
         };
         written.and_then(|()| sink.flush()).with_context(|| format!("could not write {}", out.display()))?;
-        if fleet.ran_out_of_time() { Err(failure(SendError::OutOfTime)) } else { Ok(()) }
+        if fleet.has_time_overflowed() { Err(map_send_error(SendError::TimeOverflow)) } else { Ok(()) }
     }
 
     fn write_all(&self, fleet: &mut Fleet, sink: &mut impl Write) -> io::Result<()> {
         let started = Instant::now();
         let mut chunk = Vec::with_capacity(CHUNK_BYTES + 4096);
-        let mut made = 0_u64;
-        let mut step = Duration::ZERO;
+        let mut generated = 0_u64;
+        let mut last_flush = Duration::ZERO;
         loop {
-            // Until when points are made; what devices still hold back follows, no faster than the rest.
+            // Deadline for generating points. Buffered points follow after it, at the same rate.
             let end = self.duration.filter(|end| started.elapsed() < *end);
             if end.is_none() && self.duration.is_some() {
                 fleet.finish();
             }
-            let more = fleet.next_line(&mut chunk).is_some();
-            made += u64::from(more);
-            // How long after the start the next line may follow.
-            let due = self.rate.map_or(Duration::ZERO, |rate| Duration::from_secs_f64((made as f64 / rate).min(LONGEST_PAUSE_S)));
-            let is_step = due >= step + STEP;
-            if chunk.len() >= CHUNK_BYTES || is_step || !more {
+            let has_more = fleet.next_line(&mut chunk).is_some();
+            generated += u64::from(has_more);
+            // Earliest time for the next line, relative to the start.
+            let due = self.rate.map_or(Duration::ZERO, |rate| Duration::from_secs_f64((generated as f64 / rate).min(MAX_DELAY_SECS)));
+            let should_flush = due >= last_flush + FLUSH_INTERVAL;
+            if chunk.len() >= CHUNK_BYTES || should_flush || !has_more {
                 sink.write_all(&chunk)?;
                 chunk.clear();
             }
-            if !more {
+            if !has_more {
                 return Ok(());
             }
-            if is_step {
+            if should_flush {
                 sink.flush()?;
                 std::thread::sleep(end.map_or(due, |end| due.min(end)).saturating_sub(started.elapsed()));
-                step = due;
+                last_flush = due;
             }
         }
     }

@@ -1,8 +1,9 @@
-//! The settings of a node, and which of flag, environment, file and default decided each.
+//! Node configuration: merges flags, environment, file and defaults, and records each value's
+//! source.
 //!
-//! A flag beats the environment beats the file beats the default. A value from the file takes the same way as a flag, so both are
-//! understood alike. An unknown key is an error, never ignored: a misspelt setting that silently does nothing is how data
-//! directories end up on the wrong disk.
+//! The precedence is flag, environment, file, default. Values from the file go through the same
+//! parser as flags. An unknown key is always an error, because silently ignoring a misspelled
+//! setting could, for example, put the data directory on the wrong disk.
 
 mod file;
 mod settings;
@@ -18,153 +19,160 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command, FromArgMatches};
 
 pub use self::file::{default_file, toml_value};
-use self::file::{keys, parse_file, settings_alone};
+use self::file::{parse_file, setting_specs, settings_command};
 pub use self::settings::Settings;
-pub use self::values::{Addresses, ByteCount, Maybe, Span};
-use crate::exit::Exit;
+pub use self::values::{AddressList, ByteCount, HumanDuration, OptionalValue};
+use crate::exit::ExitError;
 
-/// Where settings are read from when `--config` is not given: the first that exists.
+/// Configuration files to try if `--config` is not given. The first one that exists is used.
 pub const DEFAULT_FILES: [&str; 2] = ["alluvium.toml", "/etc/alluvium/alluvium.toml"];
 
-/// Settings whose values are shown to nobody.
-const SECRET: [&str; 1] = ["admin_token"];
+/// Settings whose values are always redacted.
+const SECRET_KEYS: [&str; 1] = ["admin_token"];
 
-/// Whether the value of a setting is shown to nobody.
+/// Returns whether the value of the setting `key` must be redacted.
 pub fn is_secret(key: &str) -> bool {
-    SECRET.contains(&key)
+    SECRET_KEYS.contains(&key)
 }
 
-/// Who decided a setting's value.
+/// Source of a setting's value.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Origin {
-    /// The flag on the command line.
+pub enum SettingSource {
+    /// A command-line flag.
     Flag,
-    /// The environment variable of this name.
+    /// The named environment variable.
     Environment(String),
-    /// This file.
+    /// The given configuration file.
     File(PathBuf),
-    /// Nobody.
+    /// The built-in default.
     Default,
 }
 
-impl Origin {
-    /// Whether what stands here goes before what stands there.
-    pub fn beats(&self, other: &Origin) -> bool {
-        let rank = |origin: &Origin| match origin {
-            Origin::Flag => 3,
-            Origin::Environment(_) => 2,
-            Origin::File(_) => 1,
-            Origin::Default => 0,
+impl SettingSource {
+    /// Returns whether this source takes precedence over `other`.
+    pub fn overrides(&self, other: &SettingSource) -> bool {
+        let rank = |source: &SettingSource| match source {
+            SettingSource::Flag => 3,
+            SettingSource::Environment(_) => 2,
+            SettingSource::File(_) => 1,
+            SettingSource::Default => 0,
         };
         rank(self) > rank(other)
     }
 }
 
-impl fmt::Display for Origin {
+impl fmt::Display for SettingSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Origin::Flag => f.write_str("flag"),
-            Origin::Environment(name) => write!(f, "environment {name}"),
-            Origin::File(path) => write!(f, "file {}", path.display()),
-            Origin::Default => f.write_str("default"),
+            SettingSource::Flag => f.write_str("flag"),
+            SettingSource::Environment(name) => write!(f, "environment {name}"),
+            SettingSource::File(path) => write!(f, "file {}", path.display()),
+            SettingSource::Default => f.write_str("default"),
         }
     }
 }
 
-/// One setting as it takes effect.
+/// Effective value and source of one setting.
 #[derive(Clone, Debug)]
-pub struct Effective {
-    /// The key in the file.
+pub struct EffectiveSetting {
+    /// Key in the configuration file.
     pub key: String,
-    /// Its value, as it is written after a flag.
+    /// Value in command-line syntax. Secrets are redacted.
     pub value: String,
-    /// Who decided it.
-    pub origin: Origin,
+    /// Source of the value.
+    pub source: SettingSource,
 }
 
-/// Settings with their origins.
+/// Parsed settings together with their sources.
 #[derive(Clone, Debug)]
-pub struct Loaded {
-    /// The values.
+pub struct LoadedConfig {
+    /// Parsed values.
     pub settings: Settings,
-    /// Each setting in the order of [`Settings`].
-    pub effective: Vec<Effective>,
-    /// The file that was read, if any.
+    /// Effective value and source of each setting, in the field order of [`Settings`].
+    pub effective: Vec<EffectiveSetting>,
+    /// Configuration file that was read, if any.
     pub file: Option<PathBuf>,
 }
 
-impl Loaded {
-    /// Who decided a setting.
-    pub fn origin(&self, key: &str) -> &Origin {
-        &self.effective.iter().find(|setting| setting.key == key).expect("every setting has its origin").origin
+impl LoadedConfig {
+    /// Returns the source of the setting `key`. Panics if there is no such setting.
+    pub fn source(&self, key: &str) -> &SettingSource {
+        &self.effective.iter().find(|setting| setting.key == key).expect("every setting has a source").source
     }
 }
 
-/// Joins flags, environment, file and defaults.
+/// Loads the settings from flags, environment, file and defaults.
 ///
-/// `argv` are the arguments that `matches` of `command` were made from; `under` names the subcommands in which the
-/// settings' flags stand. `file` is what `--config` gave.
-pub fn load(command: &Command, argv: &[OsString], under: &[&str], file: Option<&Path>) -> Result<Loaded, Exit> {
-    join(command, argv, under, file_or_usual(file))
+/// `argv` is parsed with `command`. `subcommand_path` names the subcommands that lead to the
+/// settings' flags. `file` is the value of `--config`.
+///
+/// # Errors
+///
+/// Returns [`ExitError::Usage`] for an unreadable file, an unknown key, an invalid value or an
+/// inconsistent combination of settings.
+pub fn load(command: &Command, argv: &[OsString], subcommand_path: &[&str], file: Option<&Path>) -> Result<LoadedConfig, ExitError> {
+    merge_sources(command, argv, subcommand_path, resolve_config_path(file))
 }
 
-/// Joins environment, file and defaults: for a command that acts on the node which `serve` would start here.
-pub fn without_flags(file: Option<&Path>) -> Result<Loaded, Exit> {
-    join(&settings_alone(), &["settings".into()], &[], file_or_usual(file))
+/// Loads the settings from environment, file and defaults. Used by commands that act on the node
+/// that `serve` would start.
+pub fn load_without_flags(file: Option<&Path>) -> Result<LoadedConfig, ExitError> {
+    merge_sources(&settings_command(), &["settings".into()], &[], resolve_config_path(file))
 }
 
-/// The file's settings and the defaults, to see what is wrong with the file: the environment would hide a wrong value, or add one.
-pub fn check(file: Option<&Path>) -> Result<Loaded, Exit> {
-    join(&without_variables(settings_alone()), &["settings".into()], &[], file_or_usual(file))
+/// Loads the settings from file and defaults in order to validate the file. The environment is
+/// ignored, since it could mask an invalid value or introduce one.
+pub fn load_file_only(file: Option<&Path>) -> Result<LoadedConfig, ExitError> {
+    merge_sources(&without_env(settings_command()), &["settings".into()], &[], resolve_config_path(file))
 }
 
-/// The defaults with these changes (key and value), whatever files and environment say: for a node that has nothing to do
-/// with any other of this machine.
-pub fn apart(changes: &[(&str, &str)]) -> Result<Loaded, Exit> {
-    let flags = changes.iter().map(|(key, value)| OsString::from(format!("--{}={value}", key.replace('_', "-"))));
+/// Returns the defaults with the given (key, value) overrides, ignoring files and environment. Used
+/// for a node that must be isolated from any other on this host.
+pub fn load_isolated(overrides: &[(&str, &str)]) -> Result<LoadedConfig, ExitError> {
+    let flags = overrides.iter().map(|(key, value)| OsString::from(format!("--{}={value}", key.replace('_', "-"))));
     let argv: Vec<OsString> = std::iter::once("settings".into()).chain(flags).collect();
-    join(&without_variables(settings_alone()), &argv, &[], None)
+    merge_sources(&without_env(settings_command()), &argv, &[], None)
 }
 
-fn without_variables(command: Command) -> Command {
+fn without_env(command: Command) -> Command {
     command.mut_args(|arg| arg.env(Resettable::Reset))
 }
 
-fn file_or_usual(file: Option<&Path>) -> Option<PathBuf> {
+fn resolve_config_path(file: Option<&Path>) -> Option<PathBuf> {
     match file {
         Some(path) => Some(path.to_owned()),
         None => DEFAULT_FILES.iter().map(PathBuf::from).find(|path| path.is_file()),
     }
 }
 
-fn join(command: &Command, argv: &[OsString], under: &[&str], file: Option<PathBuf>) -> Result<Loaded, Exit> {
-    let first = matches_of(command, argv, under)?;
-    let keys = keys();
+fn merge_sources(command: &Command, argv: &[OsString], subcommand_path: &[&str], file: Option<PathBuf>) -> Result<LoadedConfig, ExitError> {
+    let initial_matches = parse_matches(command, argv, subcommand_path)?;
+    let keys = setting_specs();
     let mut from_file = BTreeMap::new();
     if let Some(path) = &file {
-        let text = std::fs::read_to_string(path).map_err(|e| Exit::Usage(format!("could not read {}: {e}", path.display())))?;
-        from_file = parse_file(&text, &keys).map_err(|why| Exit::Usage(format!("{}: {why}", path.display())))?;
+        let text = std::fs::read_to_string(path).map_err(|e| ExitError::Usage(format!("could not read {}: {e}", path.display())))?;
+        from_file = parse_file(&text, &keys).map_err(|reason| ExitError::Usage(format!("{}: {reason}", path.display())))?;
     }
 
     let mut argv = argv.to_vec();
     let mut effective = Vec::new();
     for key in &keys {
         let id = key.id.as_str();
-        let origin = match first.value_source(id) {
-            Some(ValueSource::CommandLine) => Origin::Flag,
-            Some(ValueSource::EnvVariable) => Origin::Environment(key.env.clone()),
+        let source = match initial_matches.value_source(id) {
+            Some(ValueSource::CommandLine) => SettingSource::Flag,
+            Some(ValueSource::EnvVariable) => SettingSource::Environment(key.env.clone()),
             _ => match (from_file.get(id), &file) {
                 (Some(value), Some(path)) => {
                     argv.push(format!("--{}={value}", key.flag).into());
-                    Origin::File(path.clone())
+                    SettingSource::File(path.clone())
                 }
-                _ => Origin::Default,
+                _ => SettingSource::Default,
             },
         };
-        effective.push(Effective { key: key.id.clone(), value: String::new(), origin });
+        effective.push(EffectiveSetting { key: key.id.clone(), value: String::new(), source });
     }
-    let matches = matches_of(command, &argv, under).map_err(|e| match &file {
-        Some(path) if !from_file.is_empty() => Exit::Usage(format!("in {}: {e}", path.display())),
+    let matches = parse_matches(command, &argv, subcommand_path).map_err(|e| match &file {
+        Some(path) if !from_file.is_empty() => ExitError::Usage(format!("in {}: {e}", path.display())),
         _ => e,
     })?;
     for setting in &mut effective {
@@ -173,27 +181,28 @@ fn join(command: &Command, argv: &[OsString], under: &[&str], file: Option<PathB
             setting.value = "***".to_owned();
         }
     }
-    let settings = Settings::from_arg_matches(&matches).map_err(|e| Exit::Usage(one_line(&e)))?;
-    settings.check().map_err(Exit::Usage)?;
-    Ok(Loaded { settings, effective, file })
+    let settings = Settings::from_arg_matches(&matches).map_err(|e| ExitError::Usage(first_error_line(&e)))?;
+    settings.validate().map_err(ExitError::Usage)?;
+    Ok(LoadedConfig { settings, effective, file })
 }
 
-fn matches_of(command: &Command, argv: &[OsString], under: &[&str]) -> Result<ArgMatches, Exit> {
-    let mut matches = without_empty_variables(command.clone()).try_get_matches_from(argv).map_err(|e| Exit::Usage(one_line(&e)))?;
-    for name in under {
-        matches = matches.remove_subcommand().filter(|(found, _)| found == name).map(|(_, inner)| inner).unwrap_or_default();
+fn parse_matches(command: &Command, argv: &[OsString], subcommand_path: &[&str]) -> Result<ArgMatches, ExitError> {
+    let mut matches = ignore_empty_env(command.clone()).try_get_matches_from(argv).map_err(|e| ExitError::Usage(first_error_line(&e)))?;
+    for name in subcommand_path {
+        matches = matches.remove_subcommand().filter(|(subcommand, _)| subcommand == name).map(|(_, inner)| inner).unwrap_or_default();
     }
     Ok(matches)
 }
 
-/// A command line that takes `ALLUVIUM_URL=` for not set, as whoever writes it into a unit or a compose file means it.
-pub fn without_empty_variables(command: Command) -> Command {
+/// Makes `command` treat empty environment variables such as `ALLUVIUM_URL=` as unset, which is
+/// what they mean in a systemd unit or Compose file.
+pub fn ignore_empty_env(command: Command) -> Command {
     let is_empty = |arg: &Arg| arg.get_env().and_then(std::env::var_os).is_some_and(|value| value.is_empty());
-    command.mut_args(|arg| if is_empty(&arg) { arg.env(Resettable::Reset) } else { arg }).mut_subcommands(without_empty_variables)
+    command.mut_args(|arg| if is_empty(&arg) { arg.env(Resettable::Reset) } else { arg }).mut_subcommands(ignore_empty_env)
 }
 
-/// clap's message without its `error: ` and its usage lines.
-fn one_line(error: &clap::Error) -> String {
+/// Returns the first line of a clap error, without the `error: ` prefix.
+fn first_error_line(error: &clap::Error) -> String {
     let text = error.to_string();
     let text = text.strip_prefix("error: ").unwrap_or(&text);
     text.lines().next().unwrap_or_default().to_owned()
@@ -209,7 +218,7 @@ mod tests {
         Settings::augment_args(Command::new("alluvium"))
     }
 
-    fn load_with(args: &[&str], file: Option<&str>) -> Result<Loaded, Exit> {
+    fn load_with(args: &[&str], file: Option<&str>) -> Result<LoadedConfig, ExitError> {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("alluvium.toml");
         std::fs::write(&path, file.unwrap_or_default()).unwrap();
@@ -217,14 +226,14 @@ mod tests {
         load(&command(), &argv, &[], Some(&path))
     }
 
-    fn origin_of(loaded: &Loaded, key: &str) -> Origin {
-        loaded.effective.iter().find(|e| e.key == key).unwrap().origin.clone()
+    fn source_of(loaded: &LoadedConfig, key: &str) -> SettingSource {
+        loaded.effective.iter().find(|e| e.key == key).unwrap().source.clone()
     }
 
     #[test]
-    fn every_setting_has_the_same_name_as_flag_variable_and_key() {
-        let keys = keys();
-        assert_eq!(keys.len(), command().get_arguments().count(), "a setting lacks its variable, its help or its default");
+    fn flag_env_and_key_names_are_consistent() {
+        let keys = setting_specs();
+        assert_eq!(keys.len(), command().get_arguments().count(), "a setting has no environment variable, help text or default");
         for key in keys {
             assert_eq!(key.flag, key.id.replace('_', "-"));
             assert_eq!(key.env, format!("ALLUVIUM_{}", key.id.to_uppercase()));
@@ -232,27 +241,27 @@ mod tests {
     }
 
     #[test]
-    fn a_flag_beats_the_file_and_the_file_beats_the_default() {
+    fn flag_overrides_file_and_file_overrides_default() {
         let file = "listen = \"127.0.0.1:1\"\nshards = 3\nauto_create_databases = false\n";
         let loaded = load_with(&["--listen", "127.0.0.1:2"], Some(file)).unwrap();
         assert_eq!(loaded.settings.listen, "127.0.0.1:2");
         assert_eq!(loaded.settings.shards, 3);
         assert!(!loaded.settings.auto_create_databases);
-        assert_eq!(origin_of(&loaded, "listen"), Origin::Flag);
-        assert!(matches!(origin_of(&loaded, "shards"), Origin::File(_)));
-        assert_eq!(origin_of(&loaded, "flush_bytes"), Origin::Default);
+        assert_eq!(source_of(&loaded, "listen"), SettingSource::Flag);
+        assert!(matches!(source_of(&loaded, "shards"), SettingSource::File(_)));
+        assert_eq!(source_of(&loaded, "flush_bytes"), SettingSource::Default);
     }
 
     #[test]
-    fn a_secret_is_never_shown() {
+    fn secrets_are_redacted() {
         let loaded = load_with(&["--admin-token", "very secret indeed"], None).unwrap();
         assert_eq!(loaded.settings.admin_token, "very secret indeed");
         assert!(!format!("{:?}", loaded.effective).contains("very secret"));
     }
 
     #[test]
-    fn settings_that_do_not_fit_together_are_refused() {
-        for (args, says) in [
+    fn inconsistent_settings_are_rejected() {
+        for (args, expected) in [
             (&["--tls-cert", "a.pem"][..], "tls_cert is given without tls_key"),
             (&["--rpc-ca", "a.pem"], "rpc_ca is given without rpc_tls_cert"),
             (&["--roles", "ingest"], "needs join"),
@@ -264,7 +273,7 @@ mod tests {
             (&["--bootstrap-expect", "0"], "bootstrap-expect"),
         ] {
             let error = load_with(args, None).unwrap_err().to_string();
-            assert!(error.contains(says), "{args:?}: {error}");
+            assert!(error.contains(expected), "{args:?}: {error}");
         }
         let loaded = load_with(&["--join", "a:1, b:2", "--roles", "ingest,query"], None).unwrap();
         assert_eq!(loaded.settings.join.0, ["a:1", "b:2"]);
@@ -277,17 +286,17 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_key_suggests_the_nearest() {
-        for (wrong, near) in [("lisen", "listen"), ("data-dir", "data_dir"), ("flush_byte", "flush_bytes"), ("Shards", "shards")] {
-            let error = load_with(&[], Some(&format!("{wrong} = 1"))).unwrap_err().to_string();
-            assert!(error.contains(&format!("unknown setting '{wrong}': did you mean '{near}'?")), "{error}");
+    fn unknown_key_suggests_closest_match() {
+        for (invalid, suggestion) in [("lisen", "listen"), ("data-dir", "data_dir"), ("flush_byte", "flush_bytes"), ("Shards", "shards")] {
+            let error = load_with(&[], Some(&format!("{invalid} = 1"))).unwrap_err().to_string();
+            assert!(error.contains(&format!("unknown setting '{invalid}': did you mean '{suggestion}'?")), "{error}");
         }
         let error = load_with(&[], Some("zzz = 1")).unwrap_err().to_string();
         assert!(error.contains("alluvium config default"), "{error}");
     }
 
     #[test]
-    fn a_bad_value_in_the_file_is_told_with_the_file() {
+    fn invalid_file_value_error_names_the_file() {
         let error = load_with(&[], Some("shards = 0")).unwrap_err().to_string();
         assert!(error.contains("alluvium.toml") && error.contains("--shards"), "{error}");
         let error = load_with(&[], Some("[listen]\nport = 1")).unwrap_err().to_string();
@@ -295,8 +304,8 @@ mod tests {
     }
 
     #[test]
-    fn an_address_and_a_filter_that_no_node_starts_with_are_refused_here() {
-        for (wrong, says) in [
+    fn invalid_values_are_rejected_at_load_time() {
+        for (invalid, expected) in [
             ("listen = \"nonsense\"", "'nonsense' for '--listen <HOST:PORT>': no address; write it like 127.0.0.1:2558"),
             ("listen = 1", "'1' for '--listen <HOST:PORT>'"),
             ("listen = \":2558\"", "':2558'"),
@@ -309,25 +318,25 @@ mod tests {
             ("log = \"[\"", "'[' for '--log <FILTER>'"),
             ("log = \"\"", "'' for '--log <FILTER>'"),
         ] {
-            let error = load_with(&[], Some(wrong)).unwrap_err();
-            assert_eq!(error.code(), 2, "{wrong}");
-            assert!(error.to_string().contains(says) && error.to_string().contains("alluvium.toml"), "{wrong}: {error}");
+            let error = load_with(&[], Some(invalid)).unwrap_err();
+            assert_eq!(error.code(), 2, "{invalid}");
+            assert!(error.to_string().contains(expected) && error.to_string().contains("alluvium.toml"), "{invalid}: {error}");
         }
-        for fine in ["listen = \"[::1]:0\"", "listen = \"localhost:2558\"", "log = \"info,storage=debug\""] {
-            assert!(load_with(&[], Some(fine)).is_ok(), "{fine}");
+        for valid in ["listen = \"[::1]:0\"", "listen = \"localhost:2558\"", "log = \"info,storage=debug\""] {
+            assert!(load_with(&[], Some(valid)).is_ok(), "{valid}");
         }
     }
 
     #[test]
-    fn the_default_file_is_valid_and_changes_nothing() {
+    fn default_file_is_valid_and_matches_defaults() {
         let uncommented: String = default_file()
             .lines()
             .map(|line| if line.contains(" = ") { line.trim_start_matches("# ") } else { line })
             .map(|line| format!("{line}\n"))
             .collect();
         let loaded = load_with(&[], Some(&uncommented)).unwrap();
-        let plain = load_with(&[], None).unwrap();
-        for (a, b) in loaded.effective.iter().zip(&plain.effective) {
+        let defaults = load_with(&[], None).unwrap();
+        for (a, b) in loaded.effective.iter().zip(&defaults.effective) {
             assert_eq!((&a.key, &a.value), (&b.key, &b.value));
         }
     }

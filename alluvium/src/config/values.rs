@@ -1,115 +1,116 @@
-//! What the values of settings look like, in a file as on the command line: what cannot be is refused where it is read.
+//! Value types and parsers for settings, shared by flags and the configuration file. Invalid values
+//! are rejected at parse time.
 
 use std::fmt;
 use std::num::{IntErrorKind, NonZeroU32, ParseIntError};
 use std::str::FromStr;
 use std::time::Duration;
 
-/// A setting that may be absent, which is written as nothing.
+/// Optional setting value. The empty string parses as `None`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Maybe<T>(pub Option<T>);
+pub struct OptionalValue<T>(pub Option<T>);
 
-impl<T: FromStr<Err: fmt::Display>> FromStr for Maybe<T> {
+impl<T: FromStr<Err: fmt::Display>> FromStr for OptionalValue<T> {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<Maybe<T>, String> {
+    fn from_str(text: &str) -> Result<OptionalValue<T>, String> {
         match text.trim() {
-            "" => Ok(Maybe(None)),
-            text => text.parse().map(|value| Maybe(Some(value))).map_err(|e: T::Err| e.to_string()),
+            "" => Ok(OptionalValue(None)),
+            text => text.parse().map(|value| OptionalValue(Some(value))).map_err(|e: T::Err| e.to_string()),
         }
     }
 }
 
-/// Whether the text is written as `host:port`; whether the host has an address is seen when it is used.
+/// Returns whether `text` has the form `host:port`. The host is not resolved until it is used.
 fn is_address(text: &str) -> bool {
     text.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && !host.contains('/') && port.parse::<u16>().is_ok())
 }
 
-pub(super) fn maybe_address(text: &str) -> Result<Maybe<String>, String> {
+pub(super) fn parse_optional_address(text: &str) -> Result<OptionalValue<String>, String> {
     match text.trim() {
-        "" => Ok(Maybe(None)),
-        text => address(text).map(|address| Maybe(Some(address))),
+        "" => Ok(OptionalValue(None)),
+        text => parse_address(text).map(|address| OptionalValue(Some(address))),
     }
 }
 
-pub(super) fn count(text: &str) -> Result<u32, String> {
-    some(text).map(NonZeroU32::get)
+pub(super) fn parse_count(text: &str) -> Result<u32, String> {
+    parse_positive(text).map(NonZeroU32::get)
 }
 
-pub(super) fn maybe_count(text: &str) -> Result<Maybe<NonZeroU32>, String> {
+pub(super) fn parse_optional_count(text: &str) -> Result<OptionalValue<NonZeroU32>, String> {
     match text.trim() {
-        "" => Ok(Maybe(None)),
-        text => some(text).map(|count| Maybe(Some(count))),
+        "" => Ok(OptionalValue(None)),
+        text => parse_positive(text).map(|count| OptionalValue(Some(count))),
     }
 }
 
-pub(super) fn shards(text: &str) -> Result<u32, String> {
-    match count(text)? {
-        count if count <= MOST_SHARDS => Ok(count),
-        _ => Err(format!("{MOST_SHARDS} at most; a cluster splits them when it has to")),
+pub(super) fn parse_shard_count(text: &str) -> Result<u32, String> {
+    match parse_count(text)? {
+        count if count <= MAX_SHARDS => Ok(count),
+        _ => Err(format!("must be at most {MAX_SHARDS}; shards can be split later")),
     }
 }
 
-fn some(text: &str) -> Result<NonZeroU32, String> {
+fn parse_positive(text: &str) -> Result<NonZeroU32, String> {
     text.trim().parse().map_err(|e: ParseIntError| match e.kind() {
-        IntErrorKind::PosOverflow => format!("too large: {} at most", u32::MAX),
-        _ => "no whole number from 1 on; write it like 3".to_owned(),
+        IntErrorKind::PosOverflow => format!("must be at most {}", u32::MAX),
+        _ => "expected a positive integer, such as 3".to_owned(),
     })
 }
 
-pub(super) fn address(text: &str) -> Result<String, String> {
+pub(super) fn parse_address(text: &str) -> Result<String, String> {
     match is_address(text) {
         true => Ok(text.to_owned()),
-        false => Err("no address; write it like 127.0.0.1:2558".to_owned()),
+        false => Err("expected HOST:PORT, such as 127.0.0.1:2558".to_owned()),
     }
 }
 
-/// Shards that a new data directory may have.
-const MOST_SHARDS: u32 = 1024;
+/// Maximum number of shards in a new data directory.
+const MAX_SHARDS: u32 = 1024;
 
-/// A row must fit into one record of the log, with room for what stands beside it.
-const LONGEST_LINE_BYTES: u64 = 8 << 20;
+/// Upper limit for `max_line_bytes`. A row and its framing must fit in one WAL record.
+const LINE_BYTES_LIMIT: u64 = 8 << 20;
 
-/// What the parser can take at once.
-const LARGEST_BODY_BYTES: u64 = ingest::line_protocol::MAX_BODY_BYTES as u64;
+/// Upper limit for `max_body_bytes`: the largest input that the parser supports.
+const BODY_BYTES_LIMIT: u64 = ingest::line_protocol::MAX_BODY_BYTES as u64;
 
-pub(super) fn line_bytes(text: &str) -> Result<ByteCount, String> {
-    up_to(LONGEST_LINE_BYTES, "a line", text)
+pub(super) fn parse_line_bytes(text: &str) -> Result<ByteCount, String> {
+    parse_bytes_up_to(LINE_BYTES_LIMIT, "line size", text)
 }
 
-pub(super) fn body_bytes(text: &str) -> Result<ByteCount, String> {
-    up_to(LARGEST_BODY_BYTES, "a body", text)
+pub(super) fn parse_body_bytes(text: &str) -> Result<ByteCount, String> {
+    parse_bytes_up_to(BODY_BYTES_LIMIT, "body size", text)
 }
 
-fn up_to(most: u64, what: &str, text: &str) -> Result<ByteCount, String> {
+fn parse_bytes_up_to(max: u64, label: &str, text: &str) -> Result<ByteCount, String> {
     let bytes: ByteCount = text.parse()?;
-    match (1..=most).contains(&bytes.0) {
+    match (1..=max).contains(&bytes.0) {
         true => Ok(bytes),
-        false => Err(format!("{what} has 1 byte at least and {} at most", ByteCount(most))),
+        false => Err(format!("{label} must be between 1 byte and {}", ByteCount(max))),
     }
 }
 
-pub(super) fn log_filter(text: &str) -> Result<String, String> {
-    crate::telemetry::filter(text).map(|_| text.to_owned())
+pub(super) fn parse_log_filter(text: &str) -> Result<String, String> {
+    crate::telemetry::parse_filter(text).map(|_| text.to_owned())
 }
 
-/// Addresses, written as `host:port,host:port`.
+/// List of addresses, written as `host:port,host:port`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Addresses(pub Vec<String>);
+pub struct AddressList(pub Vec<String>);
 
-impl FromStr for Addresses {
+impl FromStr for AddressList {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<Addresses, String> {
+    fn from_str(text: &str) -> Result<AddressList, String> {
         let addresses: Vec<String> = text.split(',').map(str::trim).filter(|a| !a.is_empty()).map(str::to_owned).collect();
         match addresses.iter().find(|a| !is_address(a)) {
-            Some(wrong) => Err(format!("'{wrong}' is no address; write it like storage-0:2559")),
-            None => Ok(Addresses(addresses)),
+            Some(invalid) => Err(format!("invalid address '{invalid}'; expected HOST:PORT, such as storage-0:2559")),
+            None => Ok(AddressList(addresses)),
         }
     }
 }
 
-/// A number of bytes, written as `1048576`, `64MiB`, `1 GiB`, `500kB`.
+/// Size in bytes, written as `1048576`, `64MiB`, `1 GiB` or `500kB`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ByteCount(pub u64);
 
@@ -138,7 +139,7 @@ impl FromStr for ByteCount {
             BYTE_UNITS.iter().find(|(name, _)| name.eq_ignore_ascii_case(unit)).map(|(_, factor)| *factor)
         };
         let count = factor.zip(number.parse::<u64>().ok()).and_then(|(factor, number)| number.checked_mul(factor));
-        count.map(ByteCount).ok_or_else(|| "not a number of bytes; write it like 67108864, 64MiB or 64MB".to_owned())
+        count.map(ByteCount).ok_or_else(|| "expected a size such as 67108864, 64MiB or 64MB".to_owned())
     }
 }
 
@@ -151,25 +152,25 @@ impl fmt::Display for ByteCount {
     }
 }
 
-/// A span of time, written as `500ms`, `5s`, `1m 30s`.
+/// Duration, written as `500ms`, `5s` or `1m 30s`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Span(pub Duration);
+pub struct HumanDuration(pub Duration);
 
-impl FromStr for Span {
+impl FromStr for HumanDuration {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<Span, String> {
-        /// An instant so far ahead can still be reckoned with.
-        const LONGEST: Duration = Duration::from_secs(1_000 * 366 * 86_400);
+    fn from_str(text: &str) -> Result<HumanDuration, String> {
+        /// Upper limit that keeps `Instant` arithmetic from overflowing.
+        const MAX_DURATION: Duration = Duration::from_secs(1_000 * 366 * 86_400);
         match humantime::parse_duration(text.trim()) {
-            Ok(span) if span <= LONGEST => Ok(Span(span)),
-            Ok(_) => Err("1000years at most".to_owned()),
-            Err(e) => Err(format!("{e}; write it like 500ms, 5s or 1m 30s")),
+            Ok(duration) if duration <= MAX_DURATION => Ok(HumanDuration(duration)),
+            Ok(_) => Err("must be at most 1000years".to_owned()),
+            Err(e) => Err(format!("{e}; expected a duration such as 500ms, 5s or 1m 30s")),
         }
     }
 }
 
-impl fmt::Display for Span {
+impl fmt::Display for HumanDuration {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         humantime::format_duration(self.0).fmt(f)
     }
@@ -180,7 +181,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_are_read_as_people_write_them() {
+    fn byte_counts_parse_with_units() {
         for (text, bytes) in [("0", 0), ("1048576", 1 << 20), ("64MiB", 64 << 20), ("1 GiB", 1 << 30), ("500kb", 500_000)] {
             assert_eq!(text.parse::<ByteCount>().unwrap().0, bytes, "{text}");
         }

@@ -1,7 +1,8 @@
-//! What a connection is doing, and whether it may go on.
+//! Per-connection state and timeout policy.
 //!
-//! `socket.rs` notes what moves, the listener notes requests; [`Activity::verdict`] is the pure choice, and
-//! [`Activity::last_verdict`] once the node stops.
+//! The socket wrapper records I/O and the listener records requests.
+//! [`ConnectionState::check_timeouts`] decides, without side effects, whether the connection may
+//! stay open. [`ConnectionState::check_shutdown`] replaces it during shutdown.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -15,310 +16,331 @@ use std::time::Duration;
 use tokio::sync::SetOnce;
 use tokio::time::Instant;
 
-use super::Limits;
+use super::ConnectionLimits;
 
-/// Once the node stops, a connection that asks nothing, or has not said all of a request's head, is kept for so long.
-pub(super) const LAST_HEAD: Duration = Duration::from_secs(1);
-/// A client that has closed its half of the connection may be gone: after so long nobody works for it any more.
-pub(super) const HALF_CLOSED: Duration = Duration::from_millis(800);
+/// Grace period during shutdown for a connection that is idle or has sent only part of its request
+/// headers.
+pub(super) const SHUTDOWN_HEADER_GRACE: Duration = Duration::from_secs(1);
+/// Time after which a request is cancelled once its client has half-closed the connection, since
+/// the client may be gone.
+pub(super) const HALF_CLOSE_GRACE: Duration = Duration::from_millis(800);
 
-/// Times are milliseconds since the connection began, plus one: 0 is never.
+/// I/O and request state of one connection.
+///
+/// Timestamps are milliseconds since the connection was opened, plus one. Zero means unset.
 #[derive(Debug)]
-pub(super) struct Activity {
-    began: Instant,
-    /// What is under way: bodies and answers.
+pub(super) struct ConnectionState {
+    opened_at: Instant,
+    /// Number of live [`RequestGuard`]s, which are held by request and response bodies.
     requests: AtomicU32,
     http2: AtomicBool,
-    quiet_since: AtomicU64,
-    head_since: AtomicU64,
+    idle_since: AtomicU64,
+    headers_since: AtomicU64,
     stalled_since: AtomicU64,
-    /// Answers over HTTP/2 that have a piece for their client, and when it last took one.
-    offers: AtomicU32,
-    taken_at: AtomicU64,
-    /// An answer over HTTP/1 has begun, and not all of it is written.
-    answering: AtomicBool,
-    /// That answer has no length, and over HTTP/1.0: it ends where its connection does.
-    endless: AtomicBool,
-    /// TLS takes more than the socket does, and holds some of it.
-    held: AtomicBool,
-    /// Somebody wants to know when the client of HTTP/1 leaves.
-    watched: AtomicBool,
-    /// That client has closed its half of the connection.
-    left: SetOnce<()>,
-    /// The answer that is under way is its last.
+    /// Number of HTTP/2 responses with a chunk waiting for the client. `last_chunk_consumed_at` is
+    /// when the client last consumed one.
+    pending_chunks: AtomicU32,
+    last_chunk_consumed_at: AtomicU64,
+    /// Whether an HTTP/1 response has started and is not completely written.
+    is_responding: AtomicBool,
+    /// Whether that response is HTTP/1.0 without a length, so that closing the connection ends it.
+    close_delimited: AtomicBool,
+    /// Whether the TLS layer has buffered data that the socket has not accepted yet.
+    has_buffered_output: AtomicBool,
+    /// Whether a request is waiting to be notified of an HTTP/1 client's half-close.
+    watch_half_close: AtomicBool,
+    /// Set when the HTTP/1 client has half-closed the connection.
+    half_closed: SetOnce<()>,
+    /// Whether the connection closes after the current response.
     closing: AtomicBool,
-    /// The node stops, and no longer waits for answers.
-    out_of_time: SetOnce<()>,
+    /// Set when the shutdown deadline has passed.
+    deadline_expired: SetOnce<()>,
 }
 
-/// What is to be done with a connection.
+/// Action to take on a connection after a timeout check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
-    /// Nothing; look again then.
-    Again(Instant),
-    /// It may go, politely.
-    Idle,
-    /// What has no answer gets one now: that there is no more time.
-    OutOfTime,
-    /// It has to go now.
-    Cut(&'static str),
+pub(super) enum ConnectionAction {
+    /// Keep the connection and check again at the given time.
+    CheckAt(Instant),
+    /// Close the idle connection gracefully.
+    CloseIdle,
+    /// Fail all pending requests because the shutdown deadline has passed.
+    FailPending,
+    /// Close the connection immediately for the given reason.
+    Abort(&'static str),
 }
 
-impl Activity {
-    pub(super) fn new(began: Instant) -> Activity {
-        Activity {
-            began,
+impl ConnectionState {
+    pub(super) fn new(opened_at: Instant) -> ConnectionState {
+        ConnectionState {
+            opened_at,
             requests: AtomicU32::new(0),
             http2: AtomicBool::new(false),
-            quiet_since: AtomicU64::new(1),
-            head_since: AtomicU64::new(0),
+            idle_since: AtomicU64::new(1),
+            headers_since: AtomicU64::new(0),
             stalled_since: AtomicU64::new(0),
-            offers: AtomicU32::new(0),
-            taken_at: AtomicU64::new(0),
-            answering: AtomicBool::new(false),
-            endless: AtomicBool::new(false),
-            held: AtomicBool::new(false),
-            watched: AtomicBool::new(false),
-            left: SetOnce::new(),
+            pending_chunks: AtomicU32::new(0),
+            last_chunk_consumed_at: AtomicU64::new(0),
+            is_responding: AtomicBool::new(false),
+            close_delimited: AtomicBool::new(false),
+            has_buffered_output: AtomicBool::new(false),
+            watch_half_close: AtomicBool::new(false),
+            half_closed: SetOnce::new(),
             closing: AtomicBool::new(false),
-            out_of_time: SetOnce::new(),
+            deadline_expired: SetOnce::new(),
         }
     }
 
-    /// A request's head is there. The request counts until what this gives, and each clone of it, is dropped.
-    pub(super) fn began(self: &Arc<Self>, http2: bool) -> UnderWay {
+    /// Records that a request's headers have arrived. The request is in flight until the returned
+    /// guard and all its clones are dropped.
+    pub(super) fn begin_request(self: &Arc<Self>, http2: bool) -> RequestGuard {
         self.requests.fetch_add(1, Relaxed);
         self.http2.store(http2, Relaxed);
-        self.head_since.store(0, Relaxed);
-        self.watched.store(false, Relaxed);
-        UnderWay(self.clone())
+        self.headers_since.store(0, Relaxed);
+        self.watch_half_close.store(false, Relaxed);
+        RequestGuard(self.clone())
     }
 
-    /// Notes that something has come from the client.
-    pub(super) fn received(&self) {
-        if self.requests.load(Relaxed) == 0 && self.head_since.load(Relaxed) == 0 {
-            self.head_since.store(self.now(), Relaxed);
+    /// Records that bytes were received from the client.
+    pub(super) fn record_read(&self) {
+        if self.requests.load(Relaxed) == 0 && self.headers_since.load(Relaxed) == 0 {
+            self.headers_since.store(self.now_millis(), Relaxed);
         }
     }
 
-    /// Whether no request is under way: what is written then answers something that is none.
+    /// Returns whether no request is in flight. Anything written in this state is a response to a
+    /// malformed request.
     pub(super) fn is_between_requests(&self) -> bool {
         self.requests.load(Relaxed) == 0
     }
 
-    /// Whether nobody would miss the connection: no request is under way, and nothing is left to be written.
-    pub(super) fn is_silent(&self) -> bool {
+    /// Returns whether the connection can be closed safely: no request is in flight and no output
+    /// is pending.
+    pub(super) fn is_idle(&self) -> bool {
         self.is_between_requests() && !self.has_unsent()
     }
 
     fn has_unsent(&self) -> bool {
-        self.stalled_since.load(Relaxed) != 0 || self.held.load(Relaxed)
+        self.stalled_since.load(Relaxed) != 0 || self.has_buffered_output.load(Relaxed)
     }
 
-    /// Whether the connection would end in the middle of an answer if it ended now. HTTP/2 says so by itself.
-    pub(super) fn is_amid_answer(&self) -> bool {
-        !self.http2.load(Relaxed) && (self.answering.load(Relaxed) || self.has_unsent())
+    /// Returns whether closing now would truncate an HTTP/1 response. HTTP/2 framing reveals
+    /// truncation by itself.
+    pub(super) fn is_mid_response(&self) -> bool {
+        !self.http2.load(Relaxed) && (self.is_responding.load(Relaxed) || self.has_unsent())
     }
 
-    /// Whether only the end of the connection tells the client that it has all of the answer.
-    pub(super) fn is_endless(&self) -> bool {
-        self.endless.load(Relaxed)
+    /// Returns whether the end of the response is signalled only by closing the connection.
+    pub(super) fn is_close_delimited(&self) -> bool {
+        self.close_delimited.load(Relaxed)
     }
 
-    /// Has the connection end with the answer that is under way, or at once. Nobody is woken: its own task says so, and looks again.
+    /// Marks the connection to close after the current response, or immediately if there is none.
+    /// Wakes no task: only the connection's own task calls this, and it polls again afterwards.
     pub(super) fn close(&self) {
         self.closing.store(true, Relaxed);
     }
 
-    /// Whether it was told to [`close`](Activity::close).
+    /// Returns whether [`close`](ConnectionState::close) has been called.
     pub(super) fn is_closing(&self) -> bool {
         self.closing.load(Relaxed)
     }
 
-    /// Returns once it is; for the connection's own task.
-    pub(super) async fn closing(&self) {
+    /// Completes once the connection is closing. Registers no waker, so only the connection's own
+    /// task may await it.
+    pub(super) async fn wait_closing(&self) {
         poll_fn(|_| if self.is_closing() { Poll::Ready(()) } else { Poll::Pending }).await;
     }
 
-    /// Tells every request without an answer that there is no more time.
-    pub(super) fn run_out_of_time(&self) {
-        let _ = self.out_of_time.set(()); // Told once is enough.
+    /// Notifies all pending requests that the shutdown deadline has passed.
+    pub(super) fn expire_deadline(&self) {
+        let _ = self.deadline_expired.set(()); // Setting it twice is harmless.
     }
 
-    /// Notes whether the socket has taken some of what is written.
-    pub(super) fn wrote(&self, some: bool) {
+    /// Records whether a socket write made progress.
+    pub(super) fn record_write(&self, made_progress: bool) {
         let stalled = self.stalled_since.load(Relaxed) != 0;
-        if some == stalled {
-            self.stalled_since.store(if some { 0 } else { self.now() }, Relaxed);
+        if made_progress == stalled {
+            self.stalled_since.store(if made_progress { 0 } else { self.now_millis() }, Relaxed);
         }
     }
 
-    /// Notes whether some of what is written waits above the socket.
-    pub(super) fn holds(&self, some: bool) {
-        self.held.store(some, Relaxed);
+    /// Records whether written data is still buffered above the socket.
+    pub(super) fn set_buffered_output(&self, is_buffered: bool) {
+        self.has_buffered_output.store(is_buffered, Relaxed);
     }
 
-    /// Whether somebody wants to know when the client leaves, whose request over HTTP/1 is under way.
-    pub(super) fn is_watched(&self) -> bool {
-        self.watched.load(Relaxed) && !self.http2.load(Relaxed) && !self.is_between_requests()
+    /// Returns whether an in-flight HTTP/1 request is waiting to be notified of a half-close.
+    pub(super) fn is_watching_half_close(&self) -> bool {
+        self.watch_half_close.load(Relaxed) && !self.http2.load(Relaxed) && !self.is_between_requests()
     }
 
-    /// Notes that the client has closed its half of the connection; `false` if that was known.
-    pub(super) fn client_left(&self) -> bool {
-        self.left.set(()).is_ok()
+    /// Records that the client has half-closed the connection. Returns `false` if this was already
+    /// recorded.
+    pub(super) fn record_half_close(&self) -> bool {
+        self.half_closed.set(()).is_ok()
     }
 
-    fn now(&self) -> u64 {
-        self.began.elapsed().as_millis() as u64 + 1
+    fn now_millis(&self) -> u64 {
+        self.opened_at.elapsed().as_millis() as u64 + 1
     }
 
-    fn at(&self, since: &AtomicU64) -> Option<Instant> {
+    fn to_instant(&self, since: &AtomicU64) -> Option<Instant> {
         let ms = since.load(Relaxed).checked_sub(1)?;
-        Some(self.began + Duration::from_millis(ms))
+        Some(self.opened_at + Duration::from_millis(ms))
     }
 
-    /// When to ask for a verdict at the earliest.
-    pub(super) fn next_check(&self, limits: &Limits) -> Instant {
-        self.began + limits.head.min(limits.idle).min(limits.stalled)
+    /// Returns the earliest time at which any timeout can expire.
+    pub(super) fn first_check_at(&self, limits: &ConnectionLimits) -> Instant {
+        self.opened_at + limits.header_timeout.min(limits.idle_timeout).min(limits.write_timeout)
     }
 
-    pub(super) fn verdict(&self, now: Instant, limits: &Limits) -> Verdict {
-        let has_offers = self.offers.load(Acquire) > 0;
-        let nothing_taken = || self.at(&self.taken_at).filter(|_| has_offers);
-        if let Some(since) = self.at(&self.stalled_since).or_else(nothing_taken) {
-            return match since + limits.stalled {
-                end if end <= now => Verdict::Cut("its client does not read"),
-                end => Verdict::Again(end),
+    /// Applies the write, header and idle timeouts at time `now`.
+    pub(super) fn check_timeouts(&self, now: Instant, limits: &ConnectionLimits) -> ConnectionAction {
+        let has_pending_chunks = self.pending_chunks.load(Acquire) > 0;
+        let chunk_pending_since = || self.to_instant(&self.last_chunk_consumed_at).filter(|_| has_pending_chunks);
+        if let Some(since) = self.to_instant(&self.stalled_since).or_else(chunk_pending_since) {
+            return match since + limits.write_timeout {
+                deadline if deadline <= now => ConnectionAction::Abort("client stopped reading"),
+                deadline => ConnectionAction::CheckAt(deadline),
             };
         }
-        let soon = now + limits.head.min(limits.stalled);
+        let next_check = now + limits.header_timeout.min(limits.write_timeout);
         if self.requests.load(Relaxed) > 0 {
-            return Verdict::Again(soon);
+            return ConnectionAction::CheckAt(next_check);
         }
-        // Frames of an open HTTP/2 connection (settings, signs of life) are no heads.
-        if let Some(since) = self.at(&self.head_since).filter(|_| !self.http2.load(Relaxed)) {
-            return match since + limits.head {
-                end if end <= now => Verdict::Cut("the head of a request took too long"),
-                end => Verdict::Again(end),
+        // Control frames on an established HTTP/2 connection (SETTINGS, PING) do not start the
+        // header timeout.
+        if let Some(since) = self.to_instant(&self.headers_since).filter(|_| !self.http2.load(Relaxed)) {
+            return match since + limits.header_timeout {
+                deadline if deadline <= now => ConnectionAction::Abort("request header timeout"),
+                deadline => ConnectionAction::CheckAt(deadline),
             };
         }
-        match self.at(&self.quiet_since).expect("a connection begins quiet") + limits.idle {
-            end if end <= now => Verdict::Idle,
-            end => Verdict::Again(end.min(soon)),
+        match self.to_instant(&self.idle_since).expect("`idle_since` is always set") + limits.idle_timeout {
+            deadline if deadline <= now => ConnectionAction::CloseIdle,
+            deadline => ConnectionAction::CheckAt(deadline.min(next_check)),
         }
     }
 
-    /// The verdict once the node stops and waits for answers until `end`.
-    pub(super) fn last_verdict(&self, now: Instant, end: Instant) -> Verdict {
-        match self.out_of_time.initialized() {
-            _ if self.is_silent() => Verdict::Cut("the node stops, and nothing is asked"),
-            _ if now < end => Verdict::Again(end.min(now + LAST_HEAD)),
-            false => Verdict::OutOfTime,
-            true => Verdict::Cut("the node stops"),
+    /// Returns the action to take during shutdown, when in-flight requests may run until
+    /// `deadline`.
+    pub(super) fn check_shutdown(&self, now: Instant, deadline: Instant) -> ConnectionAction {
+        match self.deadline_expired.initialized() {
+            _ if self.is_idle() => ConnectionAction::Abort("idle during shutdown"),
+            _ if now < deadline => ConnectionAction::CheckAt(deadline.min(now + SHUTDOWN_HEADER_GRACE)),
+            false => ConnectionAction::FailPending,
+            true => ConnectionAction::Abort("shutdown deadline exceeded"),
         }
     }
 }
 
-/// A part of a request that is still on its way: its body, its answer.
+/// Guard that marks a request as in flight. The request body and the response each hold a clone.
 #[derive(Debug)]
-pub(super) struct UnderWay(Arc<Activity>);
+pub(super) struct RequestGuard(Arc<ConnectionState>);
 
-impl Clone for UnderWay {
-    fn clone(&self) -> UnderWay {
+impl Clone for RequestGuard {
+    fn clone(&self) -> RequestGuard {
         self.0.requests.fetch_add(1, Relaxed);
-        UnderWay(self.0.clone())
+        RequestGuard(self.0.clone())
     }
 }
 
-impl Drop for UnderWay {
+impl Drop for RequestGuard {
     fn drop(&mut self) {
-        self.0.quiet_since.store(self.0.now(), Relaxed);
+        self.0.idle_since.store(self.0.now_millis(), Relaxed);
         self.0.requests.fetch_sub(1, Relaxed);
     }
 }
 
-impl UnderWay {
-    /// For the answer to this request, where HTTP/2 hides from the socket whether its client reads.
-    pub(super) fn offer(&self) -> Option<Offer> {
-        self.0.http2.load(Relaxed).then(|| Offer { activity: self.0.clone(), is_open: false })
+impl RequestGuard {
+    /// Returns a tracker for this request's response if it uses HTTP/2, where flow control hides a
+    /// stalled client from the socket.
+    pub(super) fn chunk_tracker(&self) -> Option<ChunkTracker> {
+        self.0.http2.load(Relaxed).then(|| ChunkTracker { state: self.0.clone(), is_pending: false })
     }
 
-    /// Whether it is a stream of HTTP/2.
+    /// Returns whether the request is an HTTP/2 stream.
     pub(super) fn is_http2(&self) -> bool {
         self.0.http2.load(Relaxed)
     }
 
-    /// The answer to this request is on its way.
-    pub(super) fn answer_begins(&self) {
-        self.0.answering.store(true, Relaxed);
+    /// Records that the response has started.
+    pub(super) fn mark_response_started(&self) {
+        self.0.is_responding.store(true, Relaxed);
     }
 
-    /// It ends where its connection does.
-    pub(super) fn answer_is_endless(&self) {
-        self.0.endless.store(true, Relaxed);
+    /// Records that the response is delimited by closing the connection.
+    pub(super) fn mark_close_delimited(&self) {
+        self.0.close_delimited.store(true, Relaxed);
     }
 
-    /// All of the answer is given.
-    pub(super) fn answer_ends(&self) {
-        self.0.answering.store(false, Relaxed);
+    /// Records that the response body is complete.
+    pub(super) fn mark_response_complete(&self) {
+        self.0.is_responding.store(false, Relaxed);
     }
 
-    /// Returns when the node stops and no longer waits for the answer.
-    pub(super) async fn out_of_time(&self) {
+    /// Completes when the shutdown deadline has passed.
+    pub(super) async fn wait_shutdown_deadline(&self) {
         if self.0.http2.load(Relaxed) {
-            self.0.out_of_time.wait().await;
+            self.0.deadline_expired.wait().await;
             return;
         }
-        // Over HTTP/1 the connection's own task waits here, and looks again once it has said so: a place among those who are woken
-        // would cost every small write some locks.
-        poll_fn(|_| if self.0.out_of_time.initialized() { Poll::Ready(()) } else { Poll::Pending }).await;
+        // Over HTTP/1 this runs on the connection's own task, which polls again after setting the
+        // flag. Registering a waker would add locking to every small write.
+        poll_fn(|_| if self.0.deadline_expired.initialized() { Poll::Ready(()) } else { Poll::Pending }).await;
     }
 
-    /// Whether a client of HTTP/1 has closed its half of the connection. Whoever asks is woken when it does.
-    pub(super) fn has_left(&self) -> bool {
-        self.0.watched.store(true, Relaxed);
-        self.0.left.initialized()
+    /// Returns whether the HTTP/1 client has half-closed the connection, and arranges for the task
+    /// to be woken when it does.
+    pub(super) fn is_half_closed(&self) -> bool {
+        self.0.watch_half_close.store(true, Relaxed);
+        self.0.half_closed.initialized()
     }
 
-    /// Returns when a client of HTTP/1 has closed its half of the connection and has had [`HALF_CLOSED`] for a quick answer.
-    pub(super) async fn left(&self) {
-        self.0.watched.store(true, Relaxed);
-        self.0.left.wait().await;
-        tokio::time::sleep(HALF_CLOSED).await;
+    /// Completes [`HALF_CLOSE_GRACE`] after the HTTP/1 client has half-closed the connection, which
+    /// leaves time for a fast response.
+    pub(super) async fn wait_half_close_timeout(&self) {
+        self.0.watch_half_close.store(true, Relaxed);
+        self.0.half_closed.wait().await;
+        tokio::time::sleep(HALF_CLOSE_GRACE).await;
     }
 }
 
-/// A piece of an answer over HTTP/2. A client that wants none of it leaves its window closed: nobody then asks for the next piece, and no
-/// write blocks.
+/// Tracks whether an HTTP/2 response has a chunk waiting for its client.
+///
+/// A client that stops reading leaves its flow-control window closed. The body is then never polled
+/// again, but no socket write blocks.
 #[derive(Debug)]
-pub(super) struct Offer {
-    activity: Arc<Activity>,
-    is_open: bool,
+pub(super) struct ChunkTracker {
+    state: Arc<ConnectionState>,
+    is_pending: bool,
 }
 
-impl Offer {
-    /// There is a piece for the client.
-    pub(super) fn made(&mut self) {
-        if self.activity.offers.load(Relaxed) == 0 {
-            self.activity.taken_at.store(self.activity.now(), Relaxed);
+impl ChunkTracker {
+    /// Records that a chunk is waiting for the client.
+    pub(super) fn mark_pending(&mut self) {
+        if self.state.pending_chunks.load(Relaxed) == 0 {
+            self.state.last_chunk_consumed_at.store(self.state.now_millis(), Relaxed);
         }
-        // Who sees the offer sees the time, too.
-        self.activity.offers.fetch_add(1, Release);
-        self.is_open = true;
+        // `Release` makes the timestamp visible to any reader that sees the new count.
+        self.state.pending_chunks.fetch_add(1, Release);
+        self.is_pending = true;
     }
 
-    /// The client has taken the piece, if there was one. Until the next is there it is not the client who is waited for.
-    pub(super) fn taken(&mut self) {
-        if std::mem::take(&mut self.is_open) {
-            self.activity.taken_at.store(self.activity.now(), Relaxed);
-            self.activity.offers.fetch_sub(1, Relaxed);
+    /// Records that the client has consumed the pending chunk, if any. The time until the next
+    /// chunk is produced does not count against the client.
+    pub(super) fn mark_consumed(&mut self) {
+        if std::mem::take(&mut self.is_pending) {
+            self.state.last_chunk_consumed_at.store(self.state.now_millis(), Relaxed);
+            self.state.pending_chunks.fetch_sub(1, Relaxed);
         }
     }
 }
 
-impl Drop for Offer {
+impl Drop for ChunkTracker {
     fn drop(&mut self) {
-        self.taken();
+        self.mark_consumed();
     }
 }
 
@@ -326,97 +348,97 @@ impl Drop for Offer {
 mod tests {
     use super::*;
 
-    fn limits() -> Limits {
+    fn limits() -> ConnectionLimits {
         let s = Duration::from_secs;
-        Limits { head: s(10), idle: s(120), stalled: s(60), ..Limits::default() }
+        ConnectionLimits { header_timeout: s(10), idle_timeout: s(120), write_timeout: s(60), ..ConnectionLimits::default() }
     }
 
-    /// The verdict `seconds` after the connection began.
-    fn verdict_at(activity: &Activity, seconds: u64) -> Verdict {
-        activity.verdict(activity.began + Duration::from_secs(seconds), &limits())
+    /// Returns the action `seconds` after the connection was opened.
+    fn action_at(state: &ConnectionState, seconds: u64) -> ConnectionAction {
+        state.check_timeouts(state.opened_at + Duration::from_secs(seconds), &limits())
     }
 
     #[test]
-    fn a_head_that_trickles_is_cut_and_an_idle_connection_is_kept_longer() {
-        let activity = Arc::new(Activity::new(Instant::now()));
-        assert!(matches!(verdict_at(&activity, 119), Verdict::Again(_)));
-        assert_eq!(verdict_at(&activity, 121), Verdict::Idle);
-        activity.received();
-        assert!(matches!(verdict_at(&activity, 9), Verdict::Again(_)));
-        assert!(matches!(verdict_at(&activity, 11), Verdict::Cut(_)));
-        let answer = activity.began(false);
-        let body = answer.clone();
-        drop(answer);
-        activity.received();
-        assert!(matches!(verdict_at(&activity, 1_000), Verdict::Again(_)));
+    fn slow_headers_time_out_before_an_idle_connection() {
+        let state = Arc::new(ConnectionState::new(Instant::now()));
+        assert!(matches!(action_at(&state, 119), ConnectionAction::CheckAt(_)));
+        assert_eq!(action_at(&state, 121), ConnectionAction::CloseIdle);
+        state.record_read();
+        assert!(matches!(action_at(&state, 9), ConnectionAction::CheckAt(_)));
+        assert!(matches!(action_at(&state, 11), ConnectionAction::Abort(_)));
+        let response = state.begin_request(false);
+        let body = response.clone();
+        drop(response);
+        state.record_read();
+        assert!(matches!(action_at(&state, 1_000), ConnectionAction::CheckAt(_)));
         drop(body);
-        assert!(matches!(verdict_at(&activity, 100), Verdict::Again(_)));
-        assert_eq!(verdict_at(&activity, 121), Verdict::Idle);
+        assert!(matches!(action_at(&state, 100), ConnectionAction::CheckAt(_)));
+        assert_eq!(action_at(&state, 121), ConnectionAction::CloseIdle);
     }
 
     #[test]
-    fn frames_between_requests_of_http2_are_no_heads() {
-        let activity = Arc::new(Activity::new(Instant::now()));
-        drop(activity.began(true));
-        activity.received();
-        assert!(matches!(verdict_at(&activity, 60), Verdict::Again(_)));
-        assert_eq!(verdict_at(&activity, 121), Verdict::Idle);
+    fn http2_control_frames_do_not_start_the_header_timeout() {
+        let state = Arc::new(ConnectionState::new(Instant::now()));
+        drop(state.begin_request(true));
+        state.record_read();
+        assert!(matches!(action_at(&state, 60), ConnectionAction::CheckAt(_)));
+        assert_eq!(action_at(&state, 121), ConnectionAction::CloseIdle);
     }
 
     #[test]
-    fn a_client_that_reads_nothing_is_cut_even_during_a_request() {
-        let activity = Arc::new(Activity::new(Instant::now()));
-        let _request = activity.began(false);
-        activity.wrote(false);
-        assert!(matches!(verdict_at(&activity, 59), Verdict::Again(_)));
-        assert!(matches!(verdict_at(&activity, 61), Verdict::Cut(_)));
-        activity.wrote(true);
-        assert!(matches!(verdict_at(&activity, 61), Verdict::Again(_)));
+    fn stalled_reader_is_aborted_during_a_request() {
+        let state = Arc::new(ConnectionState::new(Instant::now()));
+        let _request = state.begin_request(false);
+        state.record_write(false);
+        assert!(matches!(action_at(&state, 59), ConnectionAction::CheckAt(_)));
+        assert!(matches!(action_at(&state, 61), ConnectionAction::Abort(_)));
+        state.record_write(true);
+        assert!(matches!(action_at(&state, 61), ConnectionAction::CheckAt(_)));
     }
 
     #[test]
-    fn a_client_of_http2_that_takes_nothing_is_cut_but_not_one_that_waits() {
-        let activity = Arc::new(Activity::new(Instant::now()));
-        let request = activity.began(true);
-        let (mut first, mut second) = (request.offer().unwrap(), request.offer().unwrap());
-        assert!(matches!(verdict_at(&activity, 1_000), Verdict::Again(_)));
-        first.made();
-        second.made();
-        assert!(matches!(verdict_at(&activity, 59), Verdict::Again(_)));
-        assert!(matches!(verdict_at(&activity, 61), Verdict::Cut(_)));
-        first.taken();
-        assert!(matches!(verdict_at(&activity, 61), Verdict::Cut(_)));
+    fn http2_client_is_aborted_only_while_a_chunk_is_pending() {
+        let state = Arc::new(ConnectionState::new(Instant::now()));
+        let request = state.begin_request(true);
+        let (mut first, mut second) = (request.chunk_tracker().unwrap(), request.chunk_tracker().unwrap());
+        assert!(matches!(action_at(&state, 1_000), ConnectionAction::CheckAt(_)));
+        first.mark_pending();
+        second.mark_pending();
+        assert!(matches!(action_at(&state, 59), ConnectionAction::CheckAt(_)));
+        assert!(matches!(action_at(&state, 61), ConnectionAction::Abort(_)));
+        first.mark_consumed();
+        assert!(matches!(action_at(&state, 61), ConnectionAction::Abort(_)));
         drop(second);
-        assert!(matches!(verdict_at(&activity, 1_000), Verdict::Again(_)));
-        assert!(activity.began(false).offer().is_none());
+        assert!(matches!(action_at(&state, 1_000), ConnectionAction::CheckAt(_)));
+        assert!(state.begin_request(false).chunk_tracker().is_none());
     }
 
     #[test]
-    fn a_node_that_stops_waits_for_answers_and_for_nothing_else() {
-        let activity = Arc::new(Activity::new(Instant::now()));
-        let verdict =
-            |seconds| activity.last_verdict(activity.began + Duration::from_secs(seconds), activity.began + Duration::from_secs(15));
-        activity.received();
-        assert!(matches!(verdict(1), Verdict::Cut(_)), "half a head");
-        let request = activity.began(false);
-        assert_eq!(verdict(1), Verdict::Again(activity.began + Duration::from_secs(2)));
-        assert_eq!(verdict(15), Verdict::OutOfTime);
-        activity.run_out_of_time();
-        assert!(matches!(verdict(15), Verdict::Cut(_)));
+    fn shutdown_waits_only_for_in_flight_requests() {
+        let state = Arc::new(ConnectionState::new(Instant::now()));
+        let action =
+            |seconds| state.check_shutdown(state.opened_at + Duration::from_secs(seconds), state.opened_at + Duration::from_secs(15));
+        state.record_read();
+        assert!(matches!(action(1), ConnectionAction::Abort(_)), "incomplete headers");
+        let request = state.begin_request(false);
+        assert_eq!(action(1), ConnectionAction::CheckAt(state.opened_at + Duration::from_secs(2)));
+        assert_eq!(action(15), ConnectionAction::FailPending);
+        state.expire_deadline();
+        assert!(matches!(action(15), ConnectionAction::Abort(_)));
         drop(request);
     }
 
     #[test]
-    fn an_answer_is_whole_once_its_end_is_written() {
-        let activity = Arc::new(Activity::new(Instant::now()));
-        let request = activity.began(false);
-        assert!(!activity.is_amid_answer());
-        request.answer_begins();
-        assert!(activity.is_amid_answer());
-        request.answer_ends();
-        activity.wrote(false);
-        assert!(activity.is_amid_answer());
-        activity.wrote(true);
-        assert!(!activity.is_amid_answer());
+    fn response_is_complete_once_fully_written() {
+        let state = Arc::new(ConnectionState::new(Instant::now()));
+        let request = state.begin_request(false);
+        assert!(!state.is_mid_response());
+        request.mark_response_started();
+        assert!(state.is_mid_response());
+        request.mark_response_complete();
+        state.record_write(false);
+        assert!(state.is_mid_response());
+        state.record_write(true);
+        assert!(!state.is_mid_response());
     }
 }

@@ -1,7 +1,9 @@
-//! One request, from its head to its answer.
+//! Dispatch of one HTTP request, from its headers to its response.
 //!
-//! Who may come in is asked before anything else: `gate.rs` and `routes.rs` say what. Whom `plain/` does not let in is turned away here.
-//! Writes go straight to [`ingest`]; all else goes through the router. Every answer gets the headers that clients of InfluxDB look for.
+//! Authentication comes first, as defined by `http::auth` and `http::routes`. Requests that fail
+//! authentication on the fast path are also rejected here. Writes go directly to [`ingest`] and
+//! everything else goes through the router. Every response gets the headers that InfluxDB clients
+//! expect.
 
 use std::pin::pin;
 
@@ -15,113 +17,124 @@ use tower::ServiceExt;
 use tracing::field::Empty;
 use tracing::{Instrument, Span};
 
-use super::activity::UnderWay;
-use super::body::{Counted, Pace, Paced, ToItsEnd};
-use super::gate::Pass;
-use super::refuse::{X_REQUEST_ID, dialect_of, header_of, name_answer, said, turned_away};
-use super::{Doors, Refusal, request_is_http2, routes};
+use super::activity::RequestGuard;
+use super::body::{BodyTimeouts, DrainOnDropBody, RateCheckedBody, TrackedResponseBody};
+use super::gate::Credential;
+use super::refuse::{X_REQUEST_ID, add_common_headers, dialect_for_uri, error_response_in_dialect, rejection_response, request_id_header};
+use super::{HttpServices, RequestRejection, request_is_http2, routes};
 
-impl Doors {
-    /// `beyond` is the cap, where the request comes by a connection beyond it.
-    pub(super) async fn answer(
+impl HttpServices {
+    /// Handles one request, including metrics, tracing and cancellation. `exceeded_limit` is the
+    /// connection limit if the request arrived on an overflow connection.
+    pub(super) async fn handle_request(
         &self,
         request: Request<Incoming>,
-        pace: Pace,
-        beyond: Option<u32>,
-        under_way: UnderWay,
-    ) -> Response<Counted> {
+        body_timeouts: BodyTimeouts,
+        exceeded_limit: Option<u32>,
+        guard: RequestGuard,
+    ) -> Response<TrackedResponseBody> {
         let uri = request.uri().clone();
         let (is_http2, is_head) = (request_is_http2(&request), request.method() == Method::HEAD);
-        let asks_before_it_sends = request.headers().contains_key(header::EXPECT);
-        let is_old = request.version() == Version::HTTP_10;
+        let expects_continue = request.headers().contains_key(header::EXPECT);
+        let is_http10 = request.version() == Version::HTTP_10;
         let is_write = ingest::http::is_write(request.method(), uri.path());
         let route = routes::find(uri.path());
-        let mut counted = self.metrics.begin(route, under_way.clone(), Instant::now());
+        let mut tracker = self.metrics.track_request(route, guard.clone(), Instant::now());
         let id = self.ingest.next_request_id();
-        let (span, traced) = span(&request, is_write, id);
+        let (span, traceparent) = request_span(&request, is_write, id);
         let is_sampled = is_sampled(&request);
-        // `select!` moves what it is given, and this is thousands of bytes.
-        let mut carrying_out =
-            pin!(trace::within(traced, self.carry_out(request, route, pace, beyond, under_way, id)).instrument(span.clone()));
-        let carried_out = tokio::select! {
+        // Pin the future first: `select!` moves its arguments, and this one is several kilobytes.
+        let mut dispatching = pin!(
+            trace::with_trace(traceparent, self.dispatch(request, route, body_timeouts, exceeded_limit, guard, id))
+                .instrument(span.clone())
+        );
+        let result = tokio::select! {
             biased;
-            response = carrying_out.as_mut() => Ok(response),
-            () = counted.under_way().out_of_time() => Err((StatusCode::SERVICE_UNAVAILABLE, ingest::Error::ShuttingDown.to_string())),
-            // A write is settled soon, and its client may want to know how.
-            () = counted.under_way().left(), if !is_write => Err((StatusCode::REQUEST_TIMEOUT, LEFT.to_owned())),
+            response = dispatching.as_mut() => Ok(response),
+            () = tracker.guard().wait_shutdown_deadline() => Err((StatusCode::SERVICE_UNAVAILABLE, ingest::Error::ShuttingDown.to_string())),
+            // Writes are not cancelled on half-close. They finish quickly, and the client may still
+            // read the result.
+            () = tracker.guard().wait_half_close_timeout(), if !is_write => Err((StatusCode::REQUEST_TIMEOUT, HALF_CLOSED_MESSAGE.to_owned())),
         };
-        let mut response = carried_out.unwrap_or_else(|(status, why)| said(status, dialect_of(&uri), &why, id));
-        name_answer(&mut response, id);
-        // The body of such a refusal may never have been asked for. Nobody knows then whether it is still to come, or another request.
-        let is_last = beyond.is_some() || (asks_before_it_sends && !response.status().is_success());
-        if is_last && !is_http2 {
+        let mut response =
+            result.unwrap_or_else(|(status, message)| error_response_in_dialect(status, dialect_for_uri(&uri), &message, id));
+        add_common_headers(&mut response, id);
+        // If an `Expect` request fails, `100 Continue` may never have been sent. The next bytes
+        // could then be either its body or a new request, so close the connection.
+        let should_close = exceeded_limit.is_some() || (expects_continue && !response.status().is_success());
+        if should_close && !is_http2 {
             response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
         if is_head && is_http2 {
-            // hyper leaves it out over HTTP/1 only.
+            // hyper strips the body of a HEAD response only over HTTP/1.
             *response.body_mut() = Body::empty();
         }
-        if is_old && response.body().size_hint().exact().is_none() {
-            counted.under_way().answer_is_endless();
+        if is_http10 && response.body().size_hint().exact().is_none() {
+            tracker.guard().mark_close_delimited();
         }
         let status = response.status().as_u16();
-        counted.answered(status);
-        tell_answered(&span, is_sampled, status);
-        response.map(|body| Counted::new(body, counted))
+        tracker.set_status(status);
+        log_completion(&span, is_sampled, status);
+        response.map(|body| TrackedResponseBody::new(body, tracker))
     }
 
-    /// What the request asks for, or why not.
-    async fn carry_out(
+    /// Authenticates the request and routes it to its handler.
+    async fn dispatch(
         &self,
         request: Request<Incoming>,
         route: Option<usize>,
-        pace: Pace,
-        beyond: Option<u32>,
-        under_way: UnderWay,
+        body_timeouts: BodyTimeouts,
+        exceeded_limit: Option<u32>,
+        guard: RequestGuard,
         id: RequestId,
     ) -> Response<Body> {
         let path = request.uri().path();
         let is_write = ingest::http::is_write(request.method(), path);
-        let admitted = match beyond.filter(|_| !routes::is_probe(path)) {
-            Some(limit) => Err(Refusal::Full { limit }),
-            None => self.gate.admit(&request, route),
+        let auth_result = match exceeded_limit.filter(|_| !routes::is_probe(path)) {
+            Some(limit) => Err(RequestRejection::TooManyConnections { limit }),
+            None => self.authenticator.authenticate(&request, route),
         };
-        match admitted {
-            Err(refusal) => {
-                let response = turned_away(request.uri(), &refusal, id);
-                let (head, body) = request.into_parts();
+        match auth_result {
+            Err(rejection) => {
+                let response = rejection_response(request.uri(), &rejection, id);
+                let (parts, body) = request.into_parts();
                 if !body.is_end_stream() {
-                    ingest::http::discard(Paced::new(body, pace, under_way), &head.headers, false);
+                    ingest::http::discard(RateCheckedBody::new(body, body_timeouts, guard), &parts.headers, false);
                 }
                 response
             }
             Ok(access) => {
-                let (pass, uri) = (Pass::of(&access), request.uri().clone());
-                let request = request.map(|body| Paced::new(body, pace, under_way).while_admitted(&self.gate, pass.clone()));
+                let (credential, uri) = (Credential::from_access(&access), request.uri().clone());
+                let request = request.map(|body| {
+                    RateCheckedBody::new(body, body_timeouts, guard).with_revalidation(&self.authenticator, credential.clone())
+                });
                 let response = if is_write {
                     ingest::http::write(&self.ingest, request, access, id).await
                 } else {
-                    let (head, body) = request.into_parts();
-                    let body = Body::new(ToItsEnd::new(body, &head.headers, self.admission.share()));
-                    let mut request = Request::from_parts(head, body);
+                    let (parts, body) = request.into_parts();
+                    let body = Body::new(DrainOnDropBody::new(body, &parts.headers, self.admission.empty_permit()));
+                    let mut request = Request::from_parts(parts, body);
                     request.extensions_mut().insert::<Access>(access);
                     request.extensions_mut().insert(id);
-                    // Query knows no type of ingest's: it finds the number where proxies put theirs.
-                    request.headers_mut().insert(X_REQUEST_ID, header_of(id));
+                    // The `query` crate cannot use `ingest`'s request ID type, so pass the ID in
+                    // the standard header.
+                    request.headers_mut().insert(X_REQUEST_ID, request_id_header(id));
                     let mut response = self.router.clone().oneshot(request).await.unwrap_or_else(|never| match never {});
                     if response.status() == StatusCode::NO_CONTENT {
-                        // The router gives one to every answer of HEAD, and this status must not have it (RFC 9110, 8.6).
+                        // The router adds `Content-Length` to every HEAD response, but a 204 must
+                        // not have it (RFC 9110, section 8.6).
                         response.headers_mut().remove(header::CONTENT_LENGTH);
                     }
                     response
                 };
-                // Whoever read the body takes one that has lost its pass for a broken one.
-                let may_be_so = matches!(response.status(), StatusCode::BAD_REQUEST | StatusCode::SERVICE_UNAVAILABLE);
-                if may_be_so
+                // If the credential is revoked mid-body, the handler sees only a failed read.
+                // Report the authentication error instead.
+                let may_be_revoked = matches!(response.status(), StatusCode::BAD_REQUEST | StatusCode::SERVICE_UNAVAILABLE);
+                if may_be_revoked
                     && !routes::is_probe(uri.path())
-                    && let Err(refusal) = self.gate.admit_again(&pass)
+                    && let Err(rejection) = self.authenticator.revalidate(&credential)
                 {
-                    return turned_away(&uri, &refusal, id);
+                    return rejection_response(&uri, &rejection, id);
                 }
                 response
             }
@@ -129,38 +142,40 @@ impl Doors {
     }
 }
 
-/// Why a client that has closed its half of the connection has no answer.
-const LEFT: &str = "the client has closed its half of the connection, as one that is gone, and nobody works for it for long: keep the \
-                    connection open until the answer is there";
+/// Error message for a request that was cancelled because its client half-closed the connection.
+const HALF_CLOSED_MESSAGE: &str = "request cancelled: the client half-closed the connection and is assumed to have disconnected; keep the connection open until the response arrives";
 
-/// The request's span, and the `traceparent` that goes along with its work: of its client's trace, or of one that begins here.
+/// Creates the request's span and returns it with the `traceparent` to propagate. The trace
+/// continues the client's, or starts here.
 ///
-/// Small writes are too many for a span each at the usual level, and go in bundles; but for those that their client traces.
-pub(super) fn span<B>(request: &Request<B>, is_write: bool, id: RequestId) -> (Span, Option<HeaderValue>) {
+/// Writes are too frequent for an info-level span each, and are coalesced. Unless the client sent a
+/// `traceparent`, they get a debug span and propagate nothing.
+pub(super) fn request_span<B>(request: &Request<B>, is_write: bool, id: RequestId) -> (Span, Option<HeaderValue>) {
     let (method, path) = (request.method(), request.uri().path());
-    let given = request.headers().get(trace::TRACEPARENT).filter(|given| trace::number(given).is_some());
-    let is_one_of_many = is_write && given.is_none();
-    let span = if is_one_of_many {
+    let client_traceparent =
+        request.headers().get(trace::TRACEPARENT).filter(|client_traceparent| trace::trace_id(client_traceparent).is_some());
+    let is_untraced_write = is_write && client_traceparent.is_none();
+    let span = if is_untraced_write {
         tracing::debug_span!("request", %method, path, request_id = %id, trace_id = Empty)
     } else {
         tracing::info_span!("request", %method, path, request_id = %id, trace_id = Empty)
     };
-    let traced = trace::continue_at(&span, given.cloned()).or_else(|| trace::begin_at(&span, id.as_str()));
-    if let Some(traced) = &traced {
-        span.record("trace_id", trace::number(traced));
+    let traceparent = trace::continue_trace(&span, client_traceparent.cloned()).or_else(|| trace::start_trace(&span, id.as_str()));
+    if let Some(traceparent) = &traceparent {
+        span.record("trace_id", trace::trace_id(traceparent));
     }
-    (span, traced.filter(|_| !is_one_of_many))
+    (span, traceparent.filter(|_| !is_untraced_write))
 }
 
-/// Whether its client wants the request's trace recorded.
+/// Returns whether the client's `traceparent` has the sampled flag set.
 pub(super) fn is_sampled<B>(request: &Request<B>) -> bool {
     request.headers().get(trace::TRACEPARENT).is_some_and(trace::is_sampled)
 }
 
-/// A span is in the log only with what is told inside of it.
-pub(super) fn tell_answered(span: &Span, is_sampled: bool, status: u16) {
+/// Logs the completion of a request. A span appears in the log only if it contains an event.
+pub(super) fn log_completion(span: &Span, is_sampled: bool, status: u16) {
     span.in_scope(|| match is_sampled {
-        true => tracing::info!(status, "answered"),
-        false => tracing::debug!(status, "answered"),
+        true => tracing::info!(status, "request completed"),
+        false => tracing::debug!(status, "request completed"),
     });
 }

@@ -1,4 +1,4 @@
-//! Bodies on their way in and out, watched.
+//! Request and response body wrappers that enforce timeouts and memory limits.
 
 use std::future::Future;
 use std::io;
@@ -10,99 +10,114 @@ use std::time::Duration;
 use axum::body::{Body, Bytes};
 use http::{HeaderMap, header};
 use hyper::body::{Body as HttpBody, Frame, Incoming, SizeHint};
-use ingest::admission::Admitted;
+use ingest::admission::AdmissionPermit;
 use tokio::time::{Instant, Sleep};
 
-use super::HTTP2_SEND_BYTES;
-use super::activity::{HALF_CLOSED, Offer, UnderWay};
-use super::gate::{Gate, Pass};
-use super::metrics::InFlight;
+use super::HTTP2_SEND_BUFFER_BYTES;
+use super::activity::{ChunkTracker, HALF_CLOSE_GRACE, RequestGuard};
+use super::gate::{Authenticator, Credential};
+use super::metrics::RequestTracker;
 
 pub(super) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// How quickly a body must come.
+/// Minimum transfer rate and total timeout for a request body.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Pace {
-    /// So many bytes, or its end, and more of one that holds much already, …
-    pub(super) bytes: usize,
-    /// … in each of these,
+pub(super) struct BodyTimeouts {
+    /// Minimum number of bytes per window, unless the body ends. The minimum rises for bodies that
+    /// have already buffered a lot.
+    pub(super) min_bytes: usize,
+    /// Length of the window.
     pub(super) window: Duration,
-    /// and all of it in this.
-    pub(super) whole: Duration,
+    /// Timeout for the entire body.
+    pub(super) total: Duration,
 }
 
-/// A body that must keep a pace. One that is there at once never sees a timer.
-/// Its request is under way until it is dropped, also where the answer was quicker.
-pub(super) struct Paced {
+/// Request body that must arrive at a minimum rate. No timer is created for a body that is
+/// available immediately.
+///
+/// The request counts as in flight until this is dropped, even if the response finishes first.
+pub(super) struct RateCheckedBody {
     body: Incoming,
-    pace: Pace,
-    /// Bytes that have come.
+    timeouts: BodyTimeouts,
+    /// Total bytes received.
     received: usize,
-    /// Bytes that the window still lacks.
-    left: usize,
+    /// Bytes still required in the current window.
+    window_remaining: usize,
     waiting: bool,
-    end_of_window: Option<Pin<Box<Sleep>>>,
-    /// When all of it must be there; counted from when it was first waited for.
-    end: Option<Instant>,
-    /// Asked again about what comes after a wait.
-    pass: Option<(Arc<Gate>, Pass)>,
-    under_way: UnderWay,
+    window_timer: Option<Pin<Box<Sleep>>>,
+    /// Deadline for the entire body, measured from the first wait.
+    deadline: Option<Instant>,
+    /// Credential to revalidate for each frame once the body has had to wait.
+    credential: Option<(Arc<Authenticator>, Credential)>,
+    guard: RequestGuard,
 }
 
-impl Paced {
-    pub(super) fn new(body: Incoming, pace: Pace, under_way: UnderWay) -> Paced {
-        Paced { body, pace, received: 0, left: pace.bytes, waiting: false, end_of_window: None, end: None, pass: None, under_way }
+impl RateCheckedBody {
+    pub(super) fn new(body: Incoming, timeouts: BodyTimeouts, guard: RequestGuard) -> RateCheckedBody {
+        RateCheckedBody {
+            body,
+            timeouts,
+            received: 0,
+            window_remaining: timeouts.min_bytes,
+            waiting: false,
+            window_timer: None,
+            deadline: None,
+            credential: None,
+            guard,
+        }
     }
 
-    /// The same, but it fails once the gate would not let its request in any more.
-    pub(super) fn while_admitted(self, gate: &Arc<Gate>, pass: Pass) -> Paced {
-        Paced { pass: Some((gate.clone(), pass)), ..self }
+    /// Makes the body fail as soon as `credential` is no longer valid.
+    pub(super) fn with_revalidation(self, authenticator: &Arc<Authenticator>, credential: Credential) -> RateCheckedBody {
+        RateCheckedBody { credential: Some((authenticator.clone(), credential)), ..self }
     }
 
-    /// Whether the window has ended without its bytes, or the time for all of them.
-    fn is_late(&mut self, cx: &mut Context<'_>) -> bool {
+    /// Returns whether the current window or the total timeout has expired.
+    fn poll_timed_out(&mut self, cx: &mut Context<'_>) -> bool {
         let now = Instant::now();
-        let end = (now + self.pace.window).min(*self.end.get_or_insert(now + self.pace.whole));
-        let timer = self.end_of_window.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(end)));
+        let window_end = (now + self.timeouts.window).min(*self.deadline.get_or_insert(now + self.timeouts.total));
+        let timer = self.window_timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(window_end)));
         if !self.waiting {
             self.waiting = true;
-            // Until its end it holds room that others could use. At the speed at which all of it comes in time, none is cut.
-            let windows = (self.pace.whole.as_secs_f64() / self.pace.window.as_secs_f64()).max(1.0);
-            self.left = self.pace.bytes.max((self.received as f64 / windows) as usize);
-            timer.as_mut().reset(end);
+            // A body holds admission capacity until it ends, so larger bodies must arrive faster. A
+            // constant rate that meets the total timeout always passes.
+            let windows = (self.timeouts.total.as_secs_f64() / self.timeouts.window.as_secs_f64()).max(1.0);
+            self.window_remaining = self.timeouts.min_bytes.max((self.received as f64 / windows) as usize);
+            timer.as_mut().reset(window_end);
         }
         timer.as_mut().poll(cx).is_ready()
     }
 }
 
-impl HttpBody for Paced {
+impl HttpBody for RateCheckedBody {
     type Data = Bytes;
     type Error = BoxError;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         match Pin::new(&mut self.body).poll_frame(cx) {
-            // hyper takes a reset without an error for the end of the body. That holds of answers (RFC 9113, 8.1); of a request it leaves
-            // half a line or half a statement, which may mean something else.
-            Poll::Ready(None) if self.under_way.is_http2() && !self.body.is_end_stream() => {
-                Poll::Ready(Some(Err(io::Error::new(io::ErrorKind::ConnectionReset, "its stream was reset").into())))
+            // hyper treats `RST_STREAM(NO_ERROR)` as the end of the body. That is valid for
+            // responses (RFC 9113, section 8.1), but a truncated line or SQL statement could have a
+            // different meaning.
+            Poll::Ready(None) if self.guard.is_http2() && !self.body.is_end_stream() => {
+                Poll::Ready(Some(Err(io::Error::new(io::ErrorKind::ConnectionReset, "HTTP/2 stream was reset").into())))
             }
             Poll::Ready(frame) => {
-                if let (Some(_), Some((gate, pass))) = (self.end, &self.pass)
-                    && let Err(refusal) = gate.admit_again(pass)
+                if let (Some(_), Some((authenticator, credential))) = (self.deadline, &self.credential)
+                    && let Err(rejection) = authenticator.revalidate(credential)
                 {
-                    // What follows is read only to be thrown away.
-                    self.pass = None;
-                    return Poll::Ready(Some(Err(refusal.into())));
+                    // The rest of the body is read only to be discarded.
+                    self.credential = None;
+                    return Poll::Ready(Some(Err(rejection.into())));
                 }
                 if let Some(Ok(frame)) = &frame {
                     let bytes = frame.data_ref().map_or(0, Bytes::len);
                     self.received += bytes;
-                    self.left = self.left.saturating_sub(bytes);
-                    self.waiting &= self.left > 0;
+                    self.window_remaining = self.window_remaining.saturating_sub(bytes);
+                    self.waiting &= self.window_remaining > 0;
                 }
                 Poll::Ready(frame.map(|frame| frame.map_err(Into::into)))
             }
-            Poll::Pending if self.is_late(cx) => Poll::Ready(Some(Err(io::Error::from(io::ErrorKind::TimedOut).into()))),
+            Poll::Pending if self.poll_timed_out(cx) => Poll::Ready(Some(Err(io::Error::from(io::ErrorKind::TimedOut).into()))),
             Poll::Pending => Poll::Pending,
         }
     }
@@ -116,33 +131,34 @@ impl HttpBody for Paced {
     }
 }
 
-/// A body that is read to its end whether somebody wants all of it or not: its client, still sending, then gets to see the answer
-/// instead of a broken connection.
-pub(super) struct ToItsEnd {
-    body: Option<Paced>,
-    /// Its share of what such bodies may hold together.
-    share: Admitted,
-    /// Whether its client sends: it may wait until the body is asked for.
-    sending: bool,
+/// Request body that is drained on drop, so that a client that is still sending receives the
+/// response instead of a connection reset.
+pub(super) struct DrainOnDropBody {
+    body: Option<RateCheckedBody>,
+    /// Reservation against the shared memory limit for non-write request bodies.
+    reservation: AdmissionPermit,
+    /// Whether the client is sending the body. With `Expect`, it waits until the body is first
+    /// polled.
+    is_sending: bool,
 }
 
-impl ToItsEnd {
-    /// `body` of a request with these headers.
-    pub(super) fn new(body: Paced, headers: &HeaderMap, share: Admitted) -> ToItsEnd {
-        ToItsEnd { body: Some(body), share, sending: !headers.contains_key(header::EXPECT) }
+impl DrainOnDropBody {
+    /// Wraps the `body` of a request that has the given `headers`.
+    pub(super) fn new(body: RateCheckedBody, headers: &HeaderMap, reservation: AdmissionPermit) -> DrainOnDropBody {
+        DrainOnDropBody { body: Some(body), reservation, is_sending: !headers.contains_key(header::EXPECT) }
     }
 }
 
-impl HttpBody for ToItsEnd {
+impl HttpBody for DrainOnDropBody {
     type Data = Bytes;
     type Error = BoxError;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        self.sending = true;
-        let ToItsEnd { body, share, .. } = &mut *self;
-        let body = body.as_mut().expect("it is taken when this is dropped");
+        self.is_sending = true;
+        let DrainOnDropBody { body, reservation, .. } = &mut *self;
+        let body = body.as_mut().expect("the body is only taken on drop");
         let frame = ready!(Pin::new(&mut *body).poll_frame(cx));
-        match share.hold(body.received as u64) {
+        match reservation.reserve(body.received as u64) {
             Ok(()) => Poll::Ready(frame),
             Err(full) => Poll::Ready(Some(Err(full.into()))),
         }
@@ -157,11 +173,11 @@ impl HttpBody for ToItsEnd {
     }
 }
 
-impl Drop for ToItsEnd {
+impl Drop for DrainOnDropBody {
     fn drop(&mut self) {
-        // Without a runtime the process ends, and the connection with it.
+        // Without a runtime the process is exiting, which closes the connection anyway.
         if let Some(body) = self.body.take()
-            && self.sending
+            && self.is_sending
             && !body.is_end_stream()
             && tokio::runtime::Handle::try_current().is_ok()
         {
@@ -170,81 +186,90 @@ impl Drop for ToItsEnd {
     }
 }
 
-/// An answer's body; the request counts as under way until it is dropped.
+/// Response body that keeps its request in flight until it is dropped, and detects stalled or
+/// disconnected clients.
 #[derive(Debug)]
-pub(super) struct Counted {
+pub(super) struct TrackedResponseBody {
     body: Body,
-    /// `None` over HTTP/1, where a client that does not read blocks the socket.
-    offer: Option<Offer>,
-    /// What is left of a large frame: it goes in pieces, so that a slow client is seen to take some.
-    rest: Bytes,
-    counted: InFlight,
-    /// It ended in an error: its connection ends in the middle of it.
-    broke_off: bool,
-    /// Its client has left, and gets the next piece by then or none.
-    gone: Option<Pin<Box<Sleep>>>,
+    /// `None` over HTTP/1, where a stalled client blocks the socket instead.
+    chunk_tracker: Option<ChunkTracker>,
+    /// Remainder of a large frame. Frames are sent in chunks so that the progress of a slow client
+    /// is visible.
+    remainder: Bytes,
+    tracker: RequestTracker,
+    /// Whether the body ended with an error, which aborts the connection mid-response.
+    has_failed: bool,
+    /// Deadline for the next chunk after the client has half-closed the connection.
+    half_close_timer: Option<Pin<Box<Sleep>>>,
 }
 
-impl Counted {
-    pub(super) fn new(body: Body, counted: InFlight) -> Counted {
-        counted.under_way().answer_begins();
-        Counted { body, offer: counted.under_way().offer(), rest: Bytes::new(), counted, broke_off: false, gone: None }
-    }
-}
-
-impl Drop for Counted {
-    fn drop(&mut self) {
-        if !self.broke_off {
-            self.counted.under_way().answer_ends();
+impl TrackedResponseBody {
+    pub(super) fn new(body: Body, tracker: RequestTracker) -> TrackedResponseBody {
+        tracker.guard().mark_response_started();
+        TrackedResponseBody {
+            body,
+            chunk_tracker: tracker.guard().chunk_tracker(),
+            remainder: Bytes::new(),
+            tracker,
+            has_failed: false,
+            half_close_timer: None,
         }
     }
 }
 
-impl HttpBody for Counted {
+impl Drop for TrackedResponseBody {
+    fn drop(&mut self) {
+        if !self.has_failed {
+            self.tracker.guard().mark_response_complete();
+        }
+    }
+}
+
+impl HttpBody for TrackedResponseBody {
     type Data = Bytes;
     type Error = axum::Error;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        let Counted { body, offer, rest, counted, broke_off, gone } = &mut *self;
-        let Some(offer) = offer else {
+        let TrackedResponseBody { body, chunk_tracker, remainder, tracker, has_failed, half_close_timer } = &mut *self;
+        let Some(chunk_tracker) = chunk_tracker else {
             let frame = match Pin::new(body).poll_frame(cx) {
                 Poll::Ready(frame) => frame,
-                Poll::Pending if counted.under_way().has_left() => {
-                    ready!(gone.get_or_insert_with(|| Box::pin(tokio::time::sleep(HALF_CLOSED))).as_mut().poll(cx));
+                Poll::Pending if tracker.guard().is_half_closed() => {
+                    ready!(half_close_timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(HALF_CLOSE_GRACE))).as_mut().poll(cx));
                     Some(Err(axum::Error::new(io::Error::from(io::ErrorKind::ConnectionAborted))))
                 }
                 Poll::Pending => return Poll::Pending,
             };
-            *gone = None;
-            *broke_off = matches!(frame, Some(Err(_)));
+            *half_close_timer = None;
+            *has_failed = matches!(frame, Some(Err(_)));
             return Poll::Ready(frame);
         };
-        offer.taken();
-        if rest.is_empty() {
+        chunk_tracker.mark_consumed();
+        if remainder.is_empty() {
             match ready!(Pin::new(body).poll_frame(cx)) {
                 Some(Ok(frame)) => match frame.into_data() {
-                    Ok(data) => *rest = data,
+                    Ok(data) => *remainder = data,
                     Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
                 },
                 end => return Poll::Ready(end),
             }
         }
-        offer.made();
-        let piece = rest.split_to(rest.len().min(HTTP2_SEND_BYTES));
-        Poll::Ready(Some(Ok(Frame::data(piece))))
+        chunk_tracker.mark_pending();
+        let chunk = remainder.split_to(remainder.len().min(HTTP2_SEND_BUFFER_BYTES));
+        Poll::Ready(Some(Ok(Frame::data(chunk))))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.rest.is_empty() && self.body.is_end_stream()
+        self.remainder.is_empty() && self.body.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
-        let (hint, rest) = (self.body.size_hint(), self.rest.len() as u64);
-        let mut whole = SizeHint::new();
-        whole.set_lower(hint.lower() + rest);
+        let (hint, remainder) = (self.body.size_hint(), self.remainder.len() as u64);
+        let mut total = SizeHint::new();
+        total.set_lower(hint.lower() + remainder);
         if let Some(upper) = hint.upper() {
-            whole.set_upper(upper + rest);
+            total.set_upper(upper + remainder);
         }
-        whole
+        total
     }
 }

@@ -1,6 +1,7 @@
-//! TLS handshakes, in turn with the requests of those who are connected already.
+//! Limits concurrent TLS handshakes so that they do not starve established connections.
 //!
-//! A signature takes up to a millisecond. When a fleet comes back at once, thousands of them would stand before every request.
+//! A signature takes up to a millisecond. When a fleet reconnects at once, thousands of handshakes
+//! would otherwise be queued ahead of every request.
 
 use std::io;
 use std::task::Poll;
@@ -10,27 +11,28 @@ use tokio::sync::Semaphore;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use crate::tls::Tls;
+use crate::tls::ReloadableTls;
 
-/// The turns: one for each thread.
-pub(super) struct Handshakes(Semaphore);
+/// Limiter with one handshake permit per worker thread.
+pub(super) struct HandshakeLimiter(Semaphore);
 
-impl Handshakes {
-    pub(super) fn new() -> Handshakes {
-        Handshakes(Semaphore::new(tokio::runtime::Handle::current().metrics().num_workers()))
+impl HandshakeLimiter {
+    pub(super) fn new() -> HandshakeLimiter {
+        HandshakeLimiter(Semaphore::new(tokio::runtime::Handle::current().metrics().num_workers()))
     }
 
-    /// Shakes hands with a client. Only the answer to its hello takes a turn: nobody has one while waiting for a client.
-    pub(super) async fn accept(&self, tls: &Tls, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
+    /// Performs the server side of a TLS handshake. The permit is held only while processing the
+    /// `ClientHello`, never while waiting for the client.
+    pub(super) async fn accept(&self, tls: &ReloadableTls, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
         stream.readable().await?;
-        let turn = self.0.acquire().await.expect("it is never closed");
+        let permit = self.0.acquire().await.expect("the semaphore is never closed");
         let mut accept = TlsAcceptor::from(tls.server()).accept(stream);
-        if let Poll::Ready(shaken) = futures::poll!(&mut accept) {
-            return shaken;
+        if let Poll::Ready(result) = futures::poll!(&mut accept) {
+            return result;
         }
-        // Whatever has come meanwhile goes before the next one.
+        // Let other ready tasks run before the next handshake starts.
         tokio::task::yield_now().await;
-        drop(turn);
+        drop(permit);
         accept.await
     }
 }

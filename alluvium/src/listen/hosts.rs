@@ -1,8 +1,8 @@
-//! By which names this node may be called while it has no access tokens.
+//! Protection against DNS rebinding and cross-site requests while authentication is disabled.
 //!
-//! A browser on this machine can be made to send requests here by any web page, under a name that the page's owner points
-//! at 127.0.0.1. Such a request carries that name as `Host`, or the page as `Origin`. Neither has a loopback name. Pictures and links
-//! have no `Origin`: there the browser says in `Sec-Fetch-Site` that the page is a foreign one.
+//! Any web page can make a local browser send requests to this node, for example through a hostname
+//! that resolves to 127.0.0.1. Such requests have a non-loopback `Host` or `SettingSource`. Images
+//! and links have no `SettingSource`, but the browser marks them as cross-site in `Sec-Fetch-Site`.
 
 use std::net::IpAddr;
 
@@ -11,65 +11,69 @@ use thiserror::Error;
 
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
-/// A request that names something foreign.
+/// Error for a request with a foreign host or origin.
 #[derive(Debug, Error)]
 #[error(
-    "{header} '{value}' is foreign: without access tokens this node only answers to its own name, and no foreign page; call it http://127.0.0.1:PORT or http://localhost:PORT, or name another with --advertise HOST:PORT"
+    "{header} '{value}' is not allowed: without access tokens, this node rejects unknown hostnames and cross-site requests; use http://127.0.0.1:PORT or http://localhost:PORT, or allow another hostname with --advertise HOST:PORT"
 )]
-pub struct Foreign {
+pub struct ForeignOriginError {
     header: &'static str,
     value: String,
 }
 
-/// The names besides those of loopback.
+/// Hostnames that are allowed in addition to loopback names.
 #[derive(Clone, Debug, Default)]
-pub struct Hosts {
+pub struct HostAllowlist {
     names: Vec<String>,
 }
 
-impl Hosts {
-    /// `names` are hosts or `host:port`; the port does not matter.
-    pub fn new<'a>(names: impl IntoIterator<Item = &'a str>) -> Hosts {
-        Hosts { names: names.into_iter().map(|name| host_of(name).to_ascii_lowercase()).filter(|name| !name.is_empty()).collect() }
+impl HostAllowlist {
+    /// Creates an allowlist from `host` or `host:port` strings. Ports are ignored.
+    pub fn new<'a>(names: impl IntoIterator<Item = &'a str>) -> HostAllowlist {
+        HostAllowlist {
+            names: names.into_iter().map(|name| strip_port(name).to_ascii_lowercase()).filter(|name| !name.is_empty()).collect(),
+        }
     }
 
-    /// Whether whoever sent the request may be answered.
-    pub fn check<B>(&self, request: &Request<B>) -> Result<(), Foreign> {
+    /// Checks the request's `SettingSource`, `Sec-Fetch-Site` and host against the allowlist.
+    pub fn check<B>(&self, request: &Request<B>) -> Result<(), ForeignOriginError> {
         let headers = request.headers();
         if let Some(origin) = headers.get(header::ORIGIN) {
             let origin = origin.to_str().unwrap_or("?");
-            // `null` is a page without an address: a file, a sandbox.
-            if !origin.split_once("://").is_some_and(|(_, host)| self.is_own(host)) {
-                return Err(Foreign { header: "Origin", value: origin.to_owned() });
+            // `Origin: null` (a local file or a sandboxed page) is rejected too.
+            if !origin.split_once("://").is_some_and(|(_, host)| self.is_allowed(host)) {
+                return Err(ForeignOriginError { header: "Origin", value: origin.to_owned() });
             }
         } else {
-            self.check_page(headers)?;
+            self.check_fetch_site(headers)?;
         }
-        // HTTP/2 names the host in the address; where HTTP/1.1 does too, the header does not count (RFC 9112, 3.2.2).
-        // HTTP/1.0 need not name it, but browsers do not speak that.
+        // HTTP/2 carries the host in the URI. An absolute URI in HTTP/1.1 overrides the header (RFC
+        // 9112, section 3.2.2). HTTP/1.0 may omit the host, but browsers do not use HTTP/1.0.
         let host = || headers.get(header::HOST).map(|host| host.to_str().unwrap_or("?"));
         match request.uri().authority().map(|a| a.as_str()).or_else(host) {
-            Some(host) if !self.is_own(host) => Err(Foreign { header: "Host", value: host.to_owned() }),
+            Some(host) if !self.is_allowed(host) => Err(ForeignOriginError { header: "Host", value: host.to_owned() }),
             _ => Ok(()),
         }
     }
 
-    /// Whether a request without an `Origin` may be answered: what a foreign page shows or links to may not.
-    fn check_page(&self, headers: &HeaderMap) -> Result<(), Foreign> {
+    /// Checks a request without an `SettingSource`. Rejects resources embedded in or linked from a
+    /// foreign page.
+    fn check_fetch_site(&self, headers: &HeaderMap) -> Result<(), ForeignOriginError> {
         let text = |name: HeaderName| headers.get(name).map(|value| value.to_str().unwrap_or("?"));
-        let (site, page) = (text(SEC_FETCH_SITE), text(header::REFERER));
-        let host_of_page = page.and_then(|page| page.split_once("://")?.1.split(['/', '?', '#']).next());
+        let (site, referer) = (text(SEC_FETCH_SITE), text(header::REFERER));
+        let referer_host = referer.and_then(|referer| referer.split_once("://")?.1.split(['/', '?', '#']).next());
         match site {
-            // Browsers always say it to this machine. Who asks a proxy before this node by plain HTTP only names the page.
+            // Browsers always send `Sec-Fetch-Site` to loopback hosts. A request through a
+            // plain-HTTP proxy has only a `Referer`, and is allowed.
             None | Some("same-origin" | "none") => Ok(()),
-            _ if host_of_page.is_some_and(|host| self.is_own(host)) => Ok(()),
-            Some(site) => Err(Foreign { header: "Sec-Fetch-Site", value: site.to_owned() }),
+            _ if referer_host.is_some_and(|host| self.is_allowed(host)) => Ok(()),
+            Some(site) => Err(ForeignOriginError { header: "Sec-Fetch-Site", value: site.to_owned() }),
         }
     }
 
-    fn is_own(&self, authority: &str) -> bool {
-        // An address may name a user before its host.
-        let host = host_of(authority.rsplit_once('@').map_or(authority, |(_, host)| host));
+    fn is_allowed(&self, authority: &str) -> bool {
+        // Strip the optional userinfo.
+        let host = strip_port(authority.rsplit_once('@').map_or(authority, |(_, host)| host));
         if host.eq_ignore_ascii_case("localhost") || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback()) {
             return true;
         }
@@ -77,13 +81,13 @@ impl Hosts {
     }
 }
 
-/// `host`, `host:port`, `[v6]`, `[v6]:port` without port and brackets.
-fn host_of(authority: &str) -> &str {
+/// Strips the port and brackets from `host`, `host:port`, `[v6]` or `[v6]:port`.
+fn strip_port(authority: &str) -> &str {
     if let Some(rest) = authority.strip_prefix('[') {
         return rest.split_once(']').map_or("", |(host, _)| host);
     }
     match authority.rsplit_once(':') {
-        // More than one colon: a bare IPv6 address.
+        // More than one colon means a bare IPv6 address.
         Some((host, _)) if !host.contains(':') => host,
         _ => authority,
     }
@@ -93,17 +97,17 @@ fn host_of(authority: &str) -> &str {
 mod tests {
     use super::*;
 
-    fn checked(headers: &[(&str, &str)]) -> Result<(), String> {
+    fn check_headers(headers: &[(&str, &str)]) -> Result<(), String> {
         let mut request = Request::builder().uri("/write");
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
-        let hosts = Hosts::new(["telemetry.example:2558", ""]);
+        let hosts = HostAllowlist::new(["telemetry.example:2558", ""]);
         hosts.check(&request.body(()).unwrap()).map_err(|foreign| foreign.header.to_owned())
     }
 
     #[test]
-    fn own_names_are_answered() {
+    fn allowed_hosts_are_accepted() {
         for host in [
             "localhost",
             "LOCALHOST:2558",
@@ -114,52 +118,52 @@ mod tests {
             "telemetry.example",
             "Telemetry.example:1",
         ] {
-            assert_eq!(checked(&[("host", host)]), Ok(()), "{host}");
+            assert_eq!(check_headers(&[("host", host)]), Ok(()), "{host}");
         }
-        assert_eq!(checked(&[]), Ok(()));
-        assert_eq!(checked(&[("host", "localhost"), ("origin", "http://localhost:3000")]), Ok(()));
+        assert_eq!(check_headers(&[]), Ok(()));
+        assert_eq!(check_headers(&[("host", "localhost"), ("origin", "http://localhost:3000")]), Ok(()));
     }
 
     #[test]
-    fn foreign_names_are_refused() {
+    fn foreign_hosts_and_origins_are_rejected() {
         for host in ["evil.example", "evil.example:2558", "localhost.evil.example", "10.0.0.1", "[::2]:1", "", "127.0.0.1.evil.example"] {
-            assert_eq!(checked(&[("host", host)]), Err("Host".to_owned()), "{host}");
+            assert_eq!(check_headers(&[("host", host)]), Err("Host".to_owned()), "{host}");
         }
         for origin in ["http://evil.example", "null", "", "https://localhost.evil.example:1"] {
-            assert_eq!(checked(&[("host", "localhost"), ("origin", origin)]), Err("Origin".to_owned()), "{origin}");
+            assert_eq!(check_headers(&[("host", "localhost"), ("origin", origin)]), Err("Origin".to_owned()), "{origin}");
         }
     }
 
     #[test]
-    fn what_a_foreign_page_shows_or_links_to_is_refused() {
-        let (site, page) = ("sec-fetch-site", "referer");
-        for (headers, refused) in [
+    fn cross_site_embeds_and_links_are_rejected() {
+        let (site, referer) = ("sec-fetch-site", "referer");
+        for (headers, rejected_by) in [
             (&[(site, "cross-site")][..], Some("Sec-Fetch-Site")),
-            (&[(site, "same-site"), (page, "http://evil.example/")], Some("Sec-Fetch-Site")),
-            (&[(page, "https://evil.example/page?at=http://localhost/")], None),
-            (&[(page, "nonsense")], None),
+            (&[(site, "same-site"), (referer, "http://evil.example/")], Some("Sec-Fetch-Site")),
+            (&[(referer, "https://evil.example/page?at=http://localhost/")], None),
+            (&[(referer, "nonsense")], None),
             (&[(site, "none")], None),
-            (&[(site, "same-origin"), (page, "https://behind-a-proxy.example/")], None),
-            (&[(site, "cross-site"), (page, "http://localhost:3000/page")], None),
+            (&[(site, "same-origin"), (referer, "https://behind-a-proxy.example/")], None),
+            (&[(site, "cross-site"), (referer, "http://localhost:3000/page")], None),
             (&[(site, "cross-site"), ("origin", "http://localhost:3000")], None),
-            (&[(page, "http://127.0.0.1:2558")], None),
+            (&[(referer, "http://127.0.0.1:2558")], None),
         ] {
-            assert_eq!(checked(&[headers, &[("host", "localhost")]].concat()).err().as_deref(), refused, "{headers:?}");
+            assert_eq!(check_headers(&[headers, &[("host", "localhost")]].concat()).err().as_deref(), rejected_by, "{headers:?}");
         }
     }
 
     #[test]
-    fn http2_names_the_host_in_the_address() {
+    fn http2_host_is_taken_from_the_uri() {
         let request = |uri: &str| Request::builder().uri(uri).body(()).unwrap();
-        assert!(Hosts::default().check(&request("http://localhost:1/write")).is_ok());
-        assert!(Hosts::default().check(&request("http://evil.example/write")).is_err());
-        assert!(Hosts::default().check(&request("http://localhost@evil.example/write")).is_err());
+        assert!(HostAllowlist::default().check(&request("http://localhost:1/write")).is_ok());
+        assert!(HostAllowlist::default().check(&request("http://evil.example/write")).is_err());
+        assert!(HostAllowlist::default().check(&request("http://localhost@evil.example/write")).is_err());
     }
 
     #[test]
-    fn the_address_counts_where_both_name_a_host() {
+    fn uri_authority_overrides_host_header() {
         let request = |uri: &str, host: &str| Request::builder().uri(uri).header("host", host).body(()).unwrap();
-        assert!(Hosts::default().check(&request("http://evil.example/write", "localhost")).is_err());
-        assert!(Hosts::default().check(&request("http://localhost/write", "evil.example")).is_ok());
+        assert!(HostAllowlist::default().check(&request("http://evil.example/write", "localhost")).is_err());
+        assert!(HostAllowlist::default().check(&request("http://localhost/write", "evil.example")).is_ok());
     }
 }

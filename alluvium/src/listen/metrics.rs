@@ -1,4 +1,4 @@
-//! Figures about requests and connections, for `/metrics`.
+//! HTTP request and connection metrics.
 
 use std::sync::{Arc, OnceLock};
 
@@ -10,11 +10,11 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
 use tokio::time::Instant;
 
-use super::activity::UnderWay;
+use super::activity::RequestGuard;
 use super::routes::ROUTES;
 
-/// What paths are called that nobody answers: all of them are one, so that clients cannot make labels up.
-const OTHER: &str = "other";
+/// Route label shared by all unknown paths, so that clients cannot inflate the label cardinality.
+const OTHER_ROUTE: &str = "other";
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct RouteLabel {
@@ -22,121 +22,124 @@ struct RouteLabel {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct AnswerLabels {
+struct ResponseLabels {
     route: &'static str,
-    /// 0 where the client went away before there was an answer.
+    /// HTTP status code, or 0 if the client disconnected before the response.
     code: u16,
 }
 
-/// What the listener counts; clones share their figures.
+/// Metrics of the HTTP listener. Clones share the same counters.
 #[derive(Clone, Debug, Default)]
-pub struct Metrics(Arc<Figures>);
+pub struct HttpMetrics(Arc<HttpMetricsInner>);
 
 #[derive(Debug)]
-struct Figures {
-    requests: Family<AnswerLabels, Counter>,
+struct HttpMetricsInner {
+    requests: Family<ResponseLabels, Counter>,
     seconds: Family<RouteLabel, Histogram, fn() -> Histogram>,
     connections: Gauge,
-    /// Of each of the [`ROUTES`] and, last, of all other paths.
-    at_hand: Vec<AtHand>,
+    /// One entry per route in [`ROUTES`], followed by one for all other paths.
+    route_cache: Vec<RouteMetrics>,
 }
 
-/// What a route's requests count with, taken out of its family by the first: a family takes a lock and hashes the labels.
+/// Metric handles of one route, cached on first use. A `Family` lookup takes a lock and hashes the
+/// labels.
 #[derive(Debug, Default)]
-struct AtHand {
+struct RouteMetrics {
     seconds: OnceLock<Histogram>,
-    /// Of the answer 204, which nearly all writes get.
-    stored: OnceLock<Counter>,
+    /// Counter for status 204, which nearly all writes return.
+    no_content: OnceLock<Counter>,
 }
 
-impl Default for Figures {
-    fn default() -> Figures {
+impl Default for HttpMetricsInner {
+    fn default() -> HttpMetricsInner {
         // 50 µs to 52 s.
         let seconds: fn() -> Histogram = || Histogram::new(exponential_buckets(50e-6, 4.0, 11));
-        Figures {
+        HttpMetricsInner {
             requests: Family::default(),
             seconds: Family::new_with_constructor(seconds),
             connections: Gauge::default(),
-            at_hand: (0..=ROUTES.len()).map(|_| AtHand::default()).collect(),
+            route_cache: (0..=ROUTES.len()).map(|_| RouteMetrics::default()).collect(),
         }
     }
 }
 
-impl Figures {
-    /// Counts an answer of a route, or of a path that is none.
-    fn count(&self, route: usize, code: u16, seconds: f64) {
-        let at_hand = &self.at_hand[route];
-        let route = ROUTES.get(route).map_or(OTHER, |route| route.0);
-        let requests = || self.requests.get_or_create_owned(&AnswerLabels { route, code });
+impl HttpMetricsInner {
+    /// Records a completed request. A `route` past the end of [`ROUTES`] stands for an unknown
+    /// path.
+    fn record(&self, route: usize, code: u16, seconds: f64) {
+        let cached = &self.route_cache[route];
+        let route = ROUTES.get(route).map_or(OTHER_ROUTE, |route| route.0);
+        let requests = || self.requests.get_or_create_owned(&ResponseLabels { route, code });
         match code {
-            204 => at_hand.stored.get_or_init(requests).inc(),
+            204 => cached.no_content.get_or_init(requests).inc(),
             _ => requests().inc(),
         };
-        at_hand.seconds.get_or_init(|| self.seconds.get_or_create_owned(&RouteLabel { route })).observe(seconds);
+        cached.seconds.get_or_init(|| self.seconds.get_or_create_owned(&RouteLabel { route })).observe(seconds);
     }
 }
 
-impl Metrics {
-    /// Puts the figures into a registry under their names.
+impl HttpMetrics {
+    /// Registers the metrics in `registry`.
     pub fn register(&self, registry: &mut Registry) {
-        registry.register("alluvium_http_requests", "Requests by route and status", self.0.requests.clone());
+        registry.register("alluvium_http_requests", "HTTP requests by route and status code", self.0.requests.clone());
         registry.register_with_unit(
             "alluvium_http_request_duration",
-            "From a request's head to the end of its answer",
+            "Time from receiving the request headers to the end of the response",
             Unit::Seconds,
             self.0.seconds.clone(),
         );
-        registry.register("alluvium_http_connections", "Open connections", self.0.connections.clone());
+        registry.register("alluvium_http_connections", "Number of open client connections", self.0.connections.clone());
     }
 
-    /// Counts a connection until the result is dropped.
-    pub(super) fn opened(&self) -> Open {
+    /// Counts a connection as open until the returned guard is dropped.
+    pub(super) fn track_connection(&self) -> ConnectionGuard {
         self.0.connections.inc();
-        Open(self.clone())
+        ConnectionGuard(self.clone())
     }
 
-    /// Counts a request from `started` until the result is dropped; `route` is its place among the [`ROUTES`].
-    pub(super) fn begin(&self, route: Option<usize>, under_way: UnderWay, started: Instant) -> InFlight {
+    /// Tracks a request from `started` until the returned tracker is dropped. `route` is its index
+    /// in [`ROUTES`].
+    pub(super) fn track_request(&self, route: Option<usize>, guard: RequestGuard, started: Instant) -> RequestTracker {
         let route = route.unwrap_or(ROUTES.len());
-        InFlight { metrics: self.clone(), under_way, route, code: 0, started }
+        RequestTracker { metrics: self.clone(), guard, route, code: 0, started }
     }
 }
 
-/// An open connection.
+/// Guard that decrements the connection gauge on drop.
 #[derive(Debug)]
-pub(super) struct Open(Metrics);
+pub(super) struct ConnectionGuard(HttpMetrics);
 
-impl Drop for Open {
+impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         self.0.0.connections.dec();
     }
 }
 
-/// A request under way.
+/// Tracker of an in-flight request. Records its status and duration on drop.
 #[derive(Debug)]
-pub(super) struct InFlight {
-    metrics: Metrics,
-    under_way: UnderWay,
+pub(super) struct RequestTracker {
+    metrics: HttpMetrics,
+    guard: RequestGuard,
     route: usize,
     code: u16,
     started: Instant,
 }
 
-impl InFlight {
-    /// The answer's status is known.
-    pub(super) fn answered(&mut self, code: u16) {
+impl RequestTracker {
+    /// Sets the response status code.
+    pub(super) fn set_status(&mut self, code: u16) {
         self.code = code;
     }
 
-    /// What its connection knows of it.
-    pub(super) fn under_way(&self) -> &UnderWay {
-        &self.under_way
+    /// Returns the guard that marks this request as in flight on its connection.
+    pub(super) fn guard(&self) -> &RequestGuard {
+        &self.guard
     }
 }
 
-impl Drop for InFlight {
+impl Drop for RequestTracker {
     fn drop(&mut self) {
-        self.metrics.0.count(self.route, self.code, self.started.elapsed().as_secs_f64());
+        self.metrics.0.record(self.route, self.code, self.started.elapsed().as_secs_f64());
     }
 }
 
@@ -146,11 +149,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_route_and_status_is_counted_by_itself() {
-        let metrics = Metrics::default();
+    fn requests_are_counted_by_route_and_status() {
+        let metrics = HttpMetrics::default();
         let write = find("/write").unwrap();
         for (route, code) in [(write, 204), (write, 204), (write, 503), (find("/ping").unwrap(), 204), (ROUTES.len(), 404)] {
-            metrics.0.count(route, code, 0.1);
+            metrics.0.record(route, code, 0.1);
         }
         let mut registry = Registry::default();
         metrics.register(&mut registry);

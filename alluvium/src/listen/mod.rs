@@ -1,14 +1,18 @@
-//! The accept loop: what a connection may take, how long, and who may speak.
+//! Client listener: accept loop, connection limits and timeouts.
 //!
-//! HTTP/1.1 and HTTP/2 share one port, with TLS or without. A connection is cut when a request's head does not arrive in time, when
-//! nothing is asked for long, or when its client stops reading answers; a body, when it trickles or takes too long. So whoever holds
-//! sockets without using them holds few and not for long. Beyond the cap a connection lasts for seconds, and only probes are answered
-//! there: a node whose clients are many is not taken for a dead one.
+//! HTTP/1.1 and HTTP/2 share one port, with or without TLS. A connection is closed if its request
+//! headers are late, if it is idle for too long, or if the client stops reading. A request body
+//! fails if it is too slow. This bounds how many sockets a slow client can hold, and for how long.
 //!
-//! Small writes are answered by `plain/` until a connection brings anything else; from there on hyper has it.
+//! Beyond the connection limit, a few short-lived overflow connections serve probes only, so that a
+//! busy node is not mistaken for a dead one.
 //!
-//! Every request whose head has come gets an answer, also one that is still open when the node has no more time to stop. An answer that
-//! breaks off ends with a reset: no client takes it for a whole one.
+//! Small writes are served by `http::write::fast_path`. The first request of any other kind moves
+//! the connection to hyper permanently.
+//!
+//! Every request whose headers have arrived gets a response, even if it is still running at the
+//! shutdown deadline. A truncated response ends with a TCP reset, so that no client mistakes it for
+//! a complete one.
 
 mod activity;
 mod answer;
@@ -40,255 +44,269 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use ingest::Ingest;
-use ingest::admission::Admission;
+use ingest::admission::AdmissionController;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 
-use self::activity::{Activity, LAST_HEAD, Verdict};
-use self::body::{BoxError, Pace};
-pub use self::gate::{Gate, Refusal};
-use self::handshakes::Handshakes;
-pub use self::hosts::Hosts;
-pub use self::metrics::Metrics;
-pub(crate) use self::refuse::{not_yet, other_method, refusal, status_of};
-use self::socket::Timed;
-use self::spares::Spares;
-use crate::tls::Tls;
+use self::activity::{ConnectionAction, ConnectionState, SHUTDOWN_HEADER_GRACE};
+use self::body::{BodyTimeouts, BoxError};
+pub use self::gate::{Authenticator, RequestRejection};
+use self::handshakes::HandshakeLimiter;
+pub use self::hosts::HostAllowlist;
+pub use self::metrics::HttpMetrics;
+pub(crate) use self::refuse::{error_response, method_not_allowed_response, starting_response, status_for_kind};
+use self::socket::TrackedSocket;
+use self::spares::OverflowSlots;
+use crate::tls::ReloadableTls;
 
-/// What a connection may take.
+/// Connection limits and timeouts.
 #[derive(Clone, Debug)]
-pub struct Limits {
-    /// Open connections.
+pub struct ConnectionLimits {
+    /// Maximum number of open connections.
     pub connections: u32,
-    /// From a request's first byte to the end of its head.
-    pub head: Duration,
-    /// Without a request.
-    pub idle: Duration,
-    /// In which a body must bring [`body_bytes`](Limits::body_bytes) or end.
+    /// Timeout from the first byte of a request to the end of its headers.
+    pub header_timeout: Duration,
+    /// Timeout for a connection without requests.
+    pub idle_timeout: Duration,
+    /// Window in which a request body must deliver
+    /// [`min_body_bytes`](ConnectionLimits::min_body_bytes) or end.
     pub body_window: Duration,
-    /// See [`body_window`](Limits::body_window).
-    pub body_bytes: usize,
-    /// For all of a body: until its end it holds its share of what may be in flight.
-    pub body: Duration,
-    /// In which a client must take something of what is written to it.
-    pub stalled: Duration,
+    /// Minimum number of body bytes per [`body_window`](ConnectionLimits::body_window).
+    pub min_body_bytes: usize,
+    /// Timeout for an entire request body, which holds admission capacity until it ends.
+    pub body_timeout: Duration,
+    /// Timeout for a client that reads none of its pending response data.
+    pub write_timeout: Duration,
 }
 
-impl Default for Limits {
-    fn default() -> Limits {
-        Limits {
+impl Default for ConnectionLimits {
+    fn default() -> ConnectionLimits {
+        ConnectionLimits {
             connections: 10_000,
-            head: Duration::from_secs(10),
-            idle: Duration::from_secs(120),
+            header_timeout: Duration::from_secs(10),
+            idle_timeout: Duration::from_secs(120),
             body_window: Duration::from_secs(30),
-            body_bytes: 4 << 10,
-            body: Duration::from_secs(600),
-            stalled: Duration::from_secs(60),
+            min_body_bytes: 4 << 10,
+            body_timeout: Duration::from_secs(600),
+            write_timeout: Duration::from_secs(60),
         }
     }
 }
 
-/// Where requests go.
-pub struct Doors {
-    /// Takes the writes.
+/// Request handlers and shared state of the client listener.
+pub struct HttpServices {
+    /// Handler for writes.
     pub ingest: Arc<Ingest>,
-    /// Takes all else.
+    /// Router for all other requests.
     pub router: Router,
-    /// How many bytes the bodies of all else may hold: full writes do not stop questions.
-    pub admission: Admission,
-    /// Says who may come in.
-    pub gate: Arc<Gate>,
-    /// What connections are encrypted with, if they are.
-    pub tls: Option<Arc<Tls>>,
-    /// Counts what is answered.
-    pub metrics: Metrics,
+    /// Memory limit for the bodies of non-write requests. It is separate so that write backpressure
+    /// does not block queries.
+    pub admission: AdmissionController,
+    /// Request authenticator.
+    pub authenticator: Arc<Authenticator>,
+    /// TLS configuration, if TLS is enabled.
+    pub tls: Option<Arc<ReloadableTls>>,
+    /// Request and connection metrics.
+    pub metrics: HttpMetrics,
 }
 
-/// Connections beyond the cap, and how long each may last. They are no more than a tenth of it and one: the numbers are the files', too.
-const SPARE_CONNECTIONS: u32 = 100;
-const SPARE_TIME: Duration = Duration::from_secs(2);
-/// Once a node that stops waits for no more answers, its clients have so long to hear that.
-const LAST_WORDS: Duration = Duration::from_secs(1);
+/// Maximum number of overflow connections. They are further limited to a tenth of the connection
+/// limit plus one, because they use file descriptors too.
+const MAX_OVERFLOW_CONNECTIONS: u32 = 100;
+/// Maximum lifetime of an overflow connection.
+const OVERFLOW_CONNECTION_LIFETIME: Duration = Duration::from_secs(2);
+/// Time allowed for sending error responses after the shutdown deadline.
+const FINAL_RESPONSE_GRACE: Duration = Duration::from_secs(1);
 
-/// After a failed `accept` (no file descriptors left, say) the loop waits so long.
-const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
+/// Delay after a failed `accept`, for example when file descriptors are exhausted.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Streams of one HTTP/2 connection at a time, and the bytes that wait for each to be sent. A client must take so many of one of them
-/// within [`Limits::stalled`].
-const HTTP2_STREAMS: u32 = 128;
-const HTTP2_SEND_BYTES: usize = 64 << 10;
-/// Bytes of a request's head over HTTP/2: as many as hyper takes over HTTP/1.1.
-const HTTP2_HEAD_BYTES: u32 = 400 << 10;
-/// An HTTP/2 connection is asked for a sign of life so often.
-const HTTP2_PING: Duration = Duration::from_secs(30);
+/// Maximum number of concurrent streams per HTTP/2 connection.
+const HTTP2_MAX_STREAMS: u32 = 128;
+/// Send buffer size per HTTP/2 stream. A client must consume this much on some stream within
+/// [`ConnectionLimits::write_timeout`].
+const HTTP2_SEND_BUFFER_BYTES: usize = 64 << 10;
+/// Maximum size of HTTP/2 request headers. Matches hyper's limit for HTTP/1.1.
+const HTTP2_MAX_HEADER_BYTES: u32 = 400 << 10;
+/// Interval between HTTP/2 keep-alive pings.
+const HTTP2_PING_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Answers on `listener` until `closed` tells an instant: until then what is under way may be finished.
-pub async fn serve(listener: TcpListener, doors: Doors, limits: Limits, mut closed: watch::Receiver<Option<Instant>>) {
-    let doors = Arc::new(doors);
+/// Serves clients on `listener` until `shutdown` yields a deadline, then drains in-flight requests
+/// until that deadline.
+pub async fn serve(
+    listener: TcpListener,
+    services: HttpServices,
+    limits: ConnectionLimits,
+    mut shutdown: watch::Receiver<Option<Instant>>,
+) {
+    let services = Arc::new(services);
     let mut builder = auto::Builder::new(TokioExecutor::new());
-    // hyper's own timer for heads also runs while a connection is idle: `Activity` tells the two apart.
+    // Disable hyper's header timeout, which also runs while a connection is idle. `ConnectionState`
+    // distinguishes the two cases.
     builder.http1().timer(TokioTimer::new()).header_read_timeout(None).half_close(true);
     builder
         .http2()
         .timer(TokioTimer::new())
-        .max_concurrent_streams(HTTP2_STREAMS)
-        // A proxy may give up all that it has asked while this node pauses.
-        .max_pending_accept_reset_streams(HTTP2_STREAMS as usize)
-        .max_send_buf_size(HTTP2_SEND_BYTES)
-        .max_header_list_size(HTTP2_HEAD_BYTES)
-        .keep_alive_interval(HTTP2_PING);
-    let (builder, handshakes) = (Arc::new(builder), Arc::new(Handshakes::new()));
-    let free = Arc::new(Semaphore::new(limits.connections as usize));
-    // While new clients are turned away, whoever asks nothing holds a place for a moment only.
-    let full = Limits { idle: limits.idle.min(limits.head), ..limits.clone() };
-    let mut spares = Spares::new(SPARE_CONNECTIONS.min(limits.connections / 10 + 1));
-    let end = loop {
+        .max_concurrent_streams(HTTP2_MAX_STREAMS)
+        // A proxy may reset all of its streams while this process is paused.
+        .max_pending_accept_reset_streams(HTTP2_MAX_STREAMS as usize)
+        .max_send_buf_size(HTTP2_SEND_BUFFER_BYTES)
+        .max_header_list_size(HTTP2_MAX_HEADER_BYTES)
+        .keep_alive_interval(HTTP2_PING_INTERVAL);
+    let (builder, handshakes) = (Arc::new(builder), Arc::new(HandshakeLimiter::new()));
+    let slots = Arc::new(Semaphore::new(limits.connections as usize));
+    // At the connection limit, shorten the idle timeout to free up slots.
+    let limits_when_full = ConnectionLimits { idle_timeout: limits.idle_timeout.min(limits.header_timeout), ..limits.clone() };
+    let mut overflow = OverflowSlots::new(MAX_OVERFLOW_CONNECTIONS.min(limits.connections / 10 + 1));
+    let deadline = loop {
         let accepted = tokio::select! {
             biased;
-            end = told_to_stop(&mut closed) => break end,
+            deadline = wait_for_shutdown(&mut shutdown) => break deadline,
             accepted = async {
                 let (stream, peer) = listener.accept().await?;
-                let (place, beyond) = match free.clone().try_acquire_owned() {
-                    Ok(place) => (place, None),
-                    Err(_) => (spares.place().await, Some(limits.connections)),
+                let (permit, exceeded_limit) = match slots.clone().try_acquire_owned() {
+                    Ok(permit) => (permit, None),
+                    Err(_) => (overflow.acquire().await, Some(limits.connections)),
                 };
-                Ok::<_, io::Error>((place, beyond, stream, peer))
+                Ok::<_, io::Error>((permit, exceeded_limit, stream, peer))
             } => accepted,
         };
         match accepted {
-            Ok((place, beyond, stream, peer)) => {
-                let activity = Arc::new(Activity::new(Instant::now()));
+            Ok((permit, exceeded_limit, stream, peer)) => {
+                let state = Arc::new(ConnectionState::new(Instant::now()));
                 let connection = Connection {
-                    activity: activity.clone(),
-                    doors: doors.clone(),
+                    state: state.clone(),
+                    services: services.clone(),
                     limits: limits.clone(),
-                    full: full.clone(),
-                    free: free.clone(),
-                    beyond,
+                    limits_when_full: limits_when_full.clone(),
+                    slots: slots.clone(),
+                    exceeded_limit,
                     builder: builder.clone(),
                     handshakes: handshakes.clone(),
-                    closed: closed.clone(),
+                    shutdown: shutdown.clone(),
                 };
                 let task = tokio::spawn(async move {
-                    match beyond {
+                    match exceeded_limit {
                         None => connection.serve(stream, peer).await,
-                        // Boxed: it is seldom needed, and every connection would hold its room.
-                        Some(_) => drop(tokio::time::timeout(SPARE_TIME, Box::pin(connection.serve(stream, peer))).await),
+                        // Box this cold path to keep the future of every other connection small.
+                        Some(_) => drop(tokio::time::timeout(OVERFLOW_CONNECTION_LIFETIME, Box::pin(connection.serve(stream, peer))).await),
                     }
-                    drop(place);
+                    drop(permit);
                 });
-                if beyond.is_some() {
-                    spares.took(activity, task.abort_handle());
+                if exceeded_limit.is_some() {
+                    overflow.register(state, task.abort_handle());
                 }
             }
             Err(error) => {
-                tracing::warn!(%error, "could not accept a connection");
-                tokio::time::sleep(ACCEPT_AGAIN).await;
+                tracing::warn!(%error, "failed to accept connection");
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
     };
     drop(listener);
-    doors.ingest.drain();
-    let mut all = pin!(free.acquire_many(limits.connections));
-    if tokio::time::timeout_at(end, all.as_mut()).await.is_err() {
-        tracing::warn!("some requests were not answered in time: their clients are told to send them again");
-        // Each connection sees to its own end; one that is late ends with the process.
-        let _ = tokio::time::timeout_at(end + 2 * LAST_WORDS, all).await;
+    services.ingest.drain();
+    let mut all_closed = pin!(slots.acquire_many(limits.connections));
+    if tokio::time::timeout_at(deadline, all_closed.as_mut()).await.is_err() {
+        tracing::warn!("drain timeout exceeded; failing in-flight requests with 503");
+        // Each connection closes itself. Any that is late is closed by the process exit.
+        let _ = tokio::time::timeout_at(deadline + 2 * FINAL_RESPONSE_GRACE, all_closed).await;
     }
 }
 
-/// Returns once the node stops, with the end of the time for answers.
-async fn told_to_stop(closed: &mut watch::Receiver<Option<Instant>>) -> Instant {
-    let told = closed.wait_for(Option::is_some).await.map(|end| *end);
-    // Who would tell is gone: there is nothing to wait for.
-    told.ok().flatten().unwrap_or_else(Instant::now)
+/// Waits for shutdown to start and returns the drain deadline.
+async fn wait_for_shutdown(shutdown: &mut watch::Receiver<Option<Instant>>) -> Instant {
+    let shutdown_signal = shutdown.wait_for(Option::is_some).await.map(|deadline| *deadline);
+    // If the sender was dropped, shut down immediately.
+    shutdown_signal.ok().flatten().unwrap_or_else(Instant::now)
 }
 
 struct Connection {
-    activity: Arc<Activity>,
-    doors: Arc<Doors>,
-    limits: Limits,
-    /// What holds while no place is `free`.
-    full: Limits,
-    free: Arc<Semaphore>,
-    /// The cap, if this connection is beyond it.
-    beyond: Option<u32>,
+    state: Arc<ConnectionState>,
+    services: Arc<HttpServices>,
+    limits: ConnectionLimits,
+    /// Limits that apply while `slots` is exhausted.
+    limits_when_full: ConnectionLimits,
+    slots: Arc<Semaphore>,
+    /// The connection limit, if this is an overflow connection.
+    exceeded_limit: Option<u32>,
     builder: Arc<auto::Builder<TokioExecutor>>,
-    handshakes: Arc<Handshakes>,
-    closed: watch::Receiver<Option<Instant>>,
+    handshakes: Arc<HandshakeLimiter>,
+    shutdown: watch::Receiver<Option<Instant>>,
 }
 
 impl Connection {
     async fn serve(self, stream: TcpStream, peer: SocketAddr) {
-        // Answers are small and somebody waits for each.
+        // Responses are small and latency-sensitive.
         if let Err(error) = stream.set_nodelay(true) {
-            tracing::debug!(%error, %peer, "could not switch off Nagle's algorithm");
+            tracing::debug!(%error, %peer, "failed to set TCP_NODELAY");
         }
-        let Some(tls) = self.doors.tls.clone() else { return self.talk(stream, |stream| stream, peer).await };
-        let mut closed = self.closed.clone();
-        let shaken = tokio::select! {
-            shaken = tokio::time::timeout(self.limits.head, self.handshakes.accept(&tls, stream)) => shaken,
-            // Nothing was asked yet.
-            _ = told_to_stop(&mut closed) => return,
+        let Some(tls) = self.services.tls.clone() else { return self.serve_stream(stream, |stream| stream, peer).await };
+        let mut shutdown = self.shutdown.clone();
+        let handshake = tokio::select! {
+            handshake = tokio::time::timeout(self.limits.header_timeout, self.handshakes.accept(&tls, stream)) => handshake,
+            // No request has been received yet.
+            _ = wait_for_shutdown(&mut shutdown) => return,
         };
-        match shaken {
-            Ok(Ok(stream)) => self.talk(stream, |stream| stream.get_ref().0, peer).await,
-            Ok(Err(error)) => tracing::debug!(%peer, %error, "a TLS handshake failed"),
-            Err(_) => tracing::debug!(%peer, "a TLS handshake took too long"),
+        match handshake {
+            Ok(Ok(stream)) => self.serve_stream(stream, |stream| stream.get_ref().0, peer).await,
+            Ok(Err(error)) => tracing::debug!(%peer, %error, "TLS handshake failed"),
+            Err(_) => tracing::debug!(%peer, "TLS handshake timed out"),
         }
     }
 
-    /// `tcp` gives the TCP connection beneath the stream.
-    async fn talk<S>(self, stream: S, tcp: fn(&S) -> &TcpStream, peer: SocketAddr)
+    /// Serves requests on `stream` and enforces its timeouts. `tcp` returns the underlying TCP
+    /// stream.
+    async fn serve_stream<S>(self, stream: S, tcp: fn(&S) -> &TcpStream, peer: SocketAddr)
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let _open = self.doors.metrics.opened();
-        let activity = &self.activity;
-        let mut served = pin!(self.answer_all(Timed::new(stream, tcp, activity.clone(), self.doors.clone())));
-        let mut check = pin!(tokio::time::sleep_until(activity.next_check(&self.limits)));
-        // Made once: the loop turns twice a request.
-        let mut closed = self.closed.clone();
-        let mut told = pin!(told_to_stop(&mut closed));
-        let mut end = None;
+        let _connection_guard = self.services.metrics.track_connection();
+        let state = &self.state;
+        let mut served = pin!(self.serve_requests(TrackedSocket::new(stream, tcp, state.clone(), self.services.clone())));
+        let mut check = pin!(tokio::time::sleep_until(state.first_check_at(&self.limits)));
+        // Create this future once, since the loop is polled twice per request.
+        let mut shutdown = self.shutdown.clone();
+        let mut shutdown_signal = pin!(wait_for_shutdown(&mut shutdown));
+        let mut deadline = None;
         loop {
             tokio::select! {
                 biased;
-                // First: a client that always has another request leaves nothing of this task's turn to what comes behind `served`.
-                at = told.as_mut(), if end.is_none() => {
-                    end = Some(at);
-                    activity.close();
-                    check.as_mut().reset(at.min(Instant::now() + LAST_HEAD));
+                // Poll this first. A client that always has another request ready would make
+                // `served` use up the task's cooperative budget.
+                at = shutdown_signal.as_mut(), if deadline.is_none() => {
+                    deadline = Some(at);
+                    state.close();
+                    check.as_mut().reset(at.min(Instant::now() + SHUTDOWN_HEADER_GRACE));
                 }
-                done = served.as_mut() => {
-                    if let Err(error) = done {
-                        tracing::debug!(%peer, %error, "a connection ended badly");
+                result = served.as_mut() => {
+                    if let Err(error) = result {
+                        tracing::debug!(%peer, %error, "connection closed with error");
                     }
                     break;
                 }
                 () = check.as_mut() => {
                     let now = Instant::now();
-                    let verdict = match end {
-                        Some(end) => activity.last_verdict(now, end),
-                        None if self.free.available_permits() == 0 => activity.verdict(now, &self.full),
-                        None => activity.verdict(now, &self.limits),
+                    let action = match deadline {
+                        Some(deadline) => state.check_shutdown(now, deadline),
+                        None if self.slots.available_permits() == 0 => state.check_timeouts(now, &self.limits_when_full),
+                        None => state.check_timeouts(now, &self.limits),
                     };
-                    match verdict {
-                        Verdict::Again(at) => check.as_mut().reset(at),
-                        Verdict::OutOfTime => {
-                            activity.run_out_of_time();
-                            check.as_mut().reset(now + LAST_WORDS);
+                    match action {
+                        ConnectionAction::CheckAt(at) => check.as_mut().reset(at),
+                        ConnectionAction::FailPending => {
+                            state.expire_deadline();
+                            check.as_mut().reset(now + FINAL_RESPONSE_GRACE);
                         }
-                        Verdict::Idle if !activity.is_closing() => {
-                            activity.close();
-                            check.as_mut().reset(now + self.limits.head);
+                        ConnectionAction::CloseIdle if !state.is_closing() => {
+                            state.close();
+                            check.as_mut().reset(now + self.limits.header_timeout);
                         }
-                        Verdict::Idle => break,
-                        Verdict::Cut(why) => {
-                            tracing::debug!(%peer, why, "a connection was cut");
+                        ConnectionAction::CloseIdle => break,
+                        ConnectionAction::Abort(reason) => {
+                            tracing::debug!(%peer, reason, "connection aborted");
                             break;
                         }
                     }
@@ -297,38 +315,43 @@ impl Connection {
         }
     }
 
-    /// Answers plain writes by itself, and leaves the connection to hyper with the first request that is none.
-    async fn answer_all<S>(&self, mut socket: Timed<S>) -> Result<(), BoxError>
+    /// Serves writes on the fast path, and passes the connection to hyper at the first other
+    /// request.
+    async fn serve_requests<S>(&self, mut socket: TrackedSocket<S>) -> Result<(), BoxError>
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let (mut builder, begun) = (Cow::Borrowed(&*self.builder), Mutex::new(None));
-        if self.beyond.is_none() {
-            let Some(rest) = plain::answer(&mut TokioIo::new(&mut socket), &self.doors, &self.activity).await? else { return Ok(()) };
-            socket.put_back(rest.bytes);
-            *begun.lock() = rest.begun;
-            if !rest.is_first {
-                // HTTP/2 begins with a connection, and not behind a request that a proxy has let through.
+        let (mut builder, drain_permit) = (Cow::Borrowed(&*self.builder), Mutex::new(None));
+        if self.exceeded_limit.is_none() {
+            let Some(unprocessed) = plain::serve_fast_path(&mut TokioIo::new(&mut socket), &self.services, &self.state).await? else {
+                return Ok(());
+            };
+            socket.push_back(unprocessed.bytes);
+            *drain_permit.lock() = unprocessed.drain_permit;
+            if !unprocessed.is_first {
+                // The HTTP/2 preface is valid only at the start of a connection, not after a
+                // request that a proxy has forwarded.
                 builder = Cow::Owned(builder.into_owned().http1_only());
             }
         }
-        let answer = service_fn(|mut request: Request<Incoming>| {
-            threads::note_request();
-            if let Some(begun) = begun.lock().take() {
-                request.extensions_mut().insert(begun);
+        let service = service_fn(|mut request: Request<Incoming>| {
+            threads::record_request();
+            if let Some(drain_permit) = drain_permit.lock().take() {
+                request.extensions_mut().insert(drain_permit);
             }
-            let (doors, under_way) = (self.doors.clone(), self.activity.began(request_is_http2(&request)));
-            let Limits { body_bytes: bytes, body_window: window, body: whole, .. } = self.limits;
-            let (pace, beyond) = (Pace { bytes, window, whole }, self.beyond);
-            async move { Ok::<_, Infallible>(doors.answer(request, pace, beyond, under_way).await) }
+            let (services, guard) = (self.services.clone(), self.state.begin_request(request_is_http2(&request)));
+            let ConnectionLimits { min_body_bytes: bytes, body_window: window, body_timeout: total, .. } = self.limits;
+            let (body_timeouts, exceeded_limit) = (BodyTimeouts { min_bytes: bytes, window, total }, self.exceeded_limit);
+            async move { Ok::<_, Infallible>(services.handle_request(request, body_timeouts, exceeded_limit, guard).await) }
         });
-        // Boxed: the connections of devices never need its room.
-        let mut served = Box::pin(builder.serve_connection(socket, answer));
-        // hyper has its turn first: what was put back is a request under way before it is told to take no more.
+        // Boxed, because device connections stay on the fast path and never need this large future.
+        let mut served = Box::pin(builder.serve_connection(socket, service));
+        // Poll hyper first, so that the pushed-back request is in flight before graceful shutdown
+        // starts.
         tokio::select! {
             biased;
-            done = served.as_mut() => return done,
-            () = self.activity.closing() => served.as_mut().graceful_shutdown(),
+            result = served.as_mut() => return result,
+            () = self.state.wait_closing() => served.as_mut().graceful_shutdown(),
         }
         served.await
     }

@@ -1,8 +1,10 @@
-//! The port for peers: HTTP/2 only, with mutual TLS where there are certificates, for who knows the cluster's secret.
+//! Peer RPC listener: HTTP/2 only, authenticated by the cluster secret and, if configured, mutual
+//! TLS.
 //!
-//! It has a small runtime of its own, so that heartbeats never queue behind a client's request or a query. Who may speak
-//! and what is answered is `cluster`'s business ([`PeerDoor`]), but for what queries ask of other nodes, which goes to
-//! [`PeerService`] once it is there. Nothing here is reachable on the port for clients.
+//! It runs on its own small runtime, so that heartbeats never queue behind client requests or
+//! queries. Authentication and request handling are delegated to the `cluster` crate
+//! ([`PeerServer`]). Distributed query requests go to [`PeerService`] once it is registered. None
+//! of this is reachable on the client port.
 
 use std::io;
 use std::net::SocketAddr;
@@ -11,7 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cluster::peer::serve::{ServerTls, serve};
-use cluster::peer::{PeerBody, PeerDoor, whole};
+use cluster::peer::{PeerBody, PeerServer, full_body};
 use cluster::trace;
 use http::{Request, Response, StatusCode};
 use http_body_util::BodyExt;
@@ -22,115 +24,125 @@ use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 use tokio::sync::{Notify, watch};
 
-use crate::tls::Tls;
+use crate::tls::ReloadableTls;
 
-/// Threads of the port: they move bytes and wait, what is asked is done elsewhere.
-const THREADS: usize = 2;
-/// How long other nodes' queries wait for a node that starts: it leads shards a moment before it can answer them.
-const STARTING: Duration = Duration::from_secs(5);
+/// Number of worker threads. They only perform I/O; requests are executed elsewhere.
+const WORKER_THREADS: usize = 2;
+/// Maximum time that a peer's query waits for this node to finish starting. A node can lead shards
+/// shortly before it can serve queries.
+const STARTUP_WAIT: Duration = Duration::from_secs(5);
 
-/// What is answered.
-struct Port {
-    door: Arc<PeerDoor>,
-    queries: Arc<Queries>,
+/// Routes peer requests to the cluster or the query service.
+struct PeerRouter {
+    peer_server: Arc<PeerServer>,
+    queries: Arc<PeerQueries>,
 }
 
-/// Who answers queries, once that is there.
+/// Late-bound query service and its in-flight requests.
 #[derive(Default)]
-struct Queries {
+struct PeerQueries {
     service: OnceLock<PeerService>,
-    connected: Notify,
-    /// Each request has a receiver until all of its answer is sent.
-    under_way: Mutex<watch::Sender<()>>,
+    registered: Notify,
+    /// Each request holds a receiver until its response has been sent completely.
+    in_flight: Mutex<watch::Sender<()>>,
 }
 
-impl Queries {
+impl PeerQueries {
     async fn service(&self) -> Option<&PeerService> {
-        let connected = self.connected.notified();
+        let registered = self.registered.notified();
         if self.service.get().is_none() {
-            let _ = tokio::time::timeout(STARTING, connected).await; // Late: there is none, and that is said.
+            let _ = tokio::time::timeout(STARTUP_WAIT, registered).await; // On timeout the caller responds with 503.
         }
         self.service.get()
     }
 
-    async fn answer(&self, request: Request<Incoming>) -> Option<Response<PeerBody>> {
+    async fn handle(&self, request: Request<Incoming>) -> Option<Response<PeerBody>> {
         let service = self.service().await?;
-        let here = self.under_way.lock().subscribe();
-        let answer = service.answer(request).await;
-        let held = move |bytes| Bytes::from_owner(Held { bytes, _here: here.clone() });
-        Some(answer.map(|body| body.map_frame(move |frame| frame.map_data(&held)).boxed_unsync()))
+        let guard = self.in_flight.lock().subscribe();
+        let response = service.handle(request).await;
+        let track_chunk = move |bytes| Bytes::from_owner(TrackedChunk { bytes, _guard: guard.clone() });
+        Some(response.map(|body| body.map_frame(move |frame| frame.map_data(&track_chunk)).boxed_unsync()))
     }
 
-    /// Returns once those are over that are here when it begins: others may come without end.
-    async fn are_over(&self) {
-        let those = std::mem::take(&mut *self.under_way.lock());
-        those.closed().await;
+    /// Waits for the requests that are in flight now. Later ones are ignored, since they may keep
+    /// arriving indefinitely.
+    async fn wait_for_in_flight(&self) {
+        let current = std::mem::take(&mut *self.in_flight.lock());
+        current.closed().await;
     }
 }
 
-/// A piece of an answer. It is dropped once it is written to the socket, later than the body that it came from.
-struct Held {
+/// Response chunk that keeps its request in flight. It is dropped once it has been written to the
+/// socket, which is later than the body that produced it.
+struct TrackedChunk {
     bytes: Bytes,
-    _here: watch::Receiver<()>,
+    _guard: watch::Receiver<()>,
 }
 
-impl AsRef<[u8]> for Held {
+impl AsRef<[u8]> for TrackedChunk {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
 }
 
-/// The open port; closed when it is dropped.
-pub struct PeerPort {
+/// Running peer listener. Dropping it closes the port.
+pub struct PeerListener {
     address: SocketAddr,
-    queries: Arc<Queries>,
+    queries: Arc<PeerQueries>,
     runtime: Option<Runtime>,
 }
 
-impl PeerPort {
-    /// Answers peers on `listener` from now on. So many `strangers` may be connected at once.
-    pub fn open(listener: std::net::TcpListener, door: Arc<PeerDoor>, tls: Option<Arc<Tls>>, strangers: u32) -> io::Result<PeerPort> {
+impl PeerListener {
+    /// Starts serving peers on `listener`, with at most `max_unauthenticated` unauthenticated
+    /// connections at a time.
+    pub fn open(
+        listener: std::net::TcpListener,
+        peer_server: Arc<PeerServer>,
+        tls: Option<Arc<ReloadableTls>>,
+        max_unauthenticated: u32,
+    ) -> io::Result<PeerListener> {
         let address = listener.local_addr()?;
         listener.set_nonblocking(true)?;
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(THREADS).thread_name("peers").enable_all().build()?;
-        let queries = Arc::<Queries>::default();
-        let port = Arc::new(Port { door: door.clone(), queries: queries.clone() });
+        let runtime =
+            tokio::runtime::Builder::new_multi_thread().worker_threads(WORKER_THREADS).thread_name("peers").enable_all().build()?;
+        let queries = Arc::<PeerQueries>::default();
+        let router = Arc::new(PeerRouter { peer_server: peer_server.clone(), queries: queries.clone() });
         let tls = tls.map(|tls| Arc::new(move || tls.server()) as ServerTls);
-        // Nobody closes it but by ending the runtime.
+        // The channel is closed only when the runtime shuts down.
         let (closing, closed) = watch::channel(false);
         let listener = {
-            let _inside = runtime.enter();
+            let _guard = runtime.enter();
             TcpListener::from_std(listener)?
         };
-        let answer = move |request| {
-            let port = port.clone();
-            async move { port.answer(request).await }
+        let handler = move |request| {
+            let router = router.clone();
+            async move { router.handle(request).await }
         };
         runtime.spawn(async move {
             let _open = closing;
-            serve(listener, tls, door, strangers, answer, closed).await;
+            serve(listener, tls, peer_server, max_unauthenticated, handler, closed).await;
         });
-        Ok(PeerPort { address, queries, runtime: Some(runtime) })
+        Ok(PeerListener { address, queries, runtime: Some(runtime) })
     }
 
-    /// Where it listens.
+    /// Returns the bound address.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Says who answers what queries ask; once.
-    pub fn connect(&self, queries: PeerService) {
-        assert!(self.queries.service.set(queries).is_ok(), "the port is connected once");
-        self.queries.connected.notify_waiters();
+    /// Registers the service for distributed query requests. Panics if called twice.
+    pub fn register_query_service(&self, queries: PeerService) {
+        assert!(self.queries.service.set(queries).is_ok(), "the query service is registered only once");
+        self.queries.registered.notify_waiters();
     }
 
-    /// Returns once the queries of other nodes are over that work here when it begins.
-    pub async fn queries_are_over(&self) {
-        self.queries.are_over().await;
+    /// Waits for the peer queries that are running on this node at the time of the call.
+    pub async fn wait_for_queries(&self) {
+        self.queries.wait_for_in_flight().await;
     }
 }
 
-impl Drop for PeerPort {
+impl Drop for PeerListener {
     fn drop(&mut self) {
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
@@ -138,17 +150,17 @@ impl Drop for PeerPort {
     }
 }
 
-impl Port {
-    async fn answer(&self, request: Request<Incoming>) -> Response<PeerBody> {
-        if !PeerService::answers(request.uri().path()) {
-            return self.door.answer(request).await;
+impl PeerRouter {
+    async fn handle(&self, request: Request<Incoming>) -> Response<PeerBody> {
+        if !PeerService::handles_path(request.uri().path()) {
+            return self.peer_server.handle(request).await;
         }
-        if let Err(refusal) = self.door.admit(request.headers()) {
-            return refusal;
+        if let Err(rejection) = self.peer_server.authenticate(request.headers()) {
+            return rejection;
         }
         let (trace, path) = (request.headers().get(trace::TRACEPARENT).cloned(), request.uri().path().to_owned());
-        trace::continued(trace, &path, self.queries.answer(request)).await.unwrap_or_else(|| {
-            let mut response = Response::new(whole("this node is still starting"));
+        trace::trace_peer_request(trace, &path, self.queries.handle(request)).await.unwrap_or_else(|| {
+            let mut response = Response::new(full_body("this node is still starting"));
             *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
             response
         })
@@ -164,13 +176,13 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn queries_that_come_later_are_not_waited_for() {
-        let queries = Queries::default();
-        let first = queries.under_way.lock().subscribe();
-        let mut over = pin!(queries.are_over());
-        assert!(over.as_mut().now_or_never().is_none());
-        let _later = queries.under_way.lock().subscribe();
+    async fn drain_ignores_queries_that_start_later() {
+        let queries = PeerQueries::default();
+        let first = queries.in_flight.lock().subscribe();
+        let mut drained = pin!(queries.wait_for_in_flight());
+        assert!(drained.as_mut().now_or_never().is_none());
+        let _later = queries.in_flight.lock().subscribe();
         drop(first);
-        assert!(over.now_or_never().is_some());
+        assert!(drained.now_or_never().is_some());
     }
 }

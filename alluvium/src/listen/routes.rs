@@ -1,54 +1,56 @@
-//! Every path that is answered, and what its sender must show first.
+//! Table of all HTTP routes and their authentication requirements.
 //!
-//! The listener knows no other path: a route of the router that is not listed here is never reached, so that none can be
-//! added without a thought about who may use it.
+//! The listener rejects every other path. A router entry that is not listed here is unreachable, so
+//! no route can be added without deciding who may use it.
 
-/// What a request must show where there are access tokens.
+/// Authentication that a route requires once access tokens exist.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Needs {
-    /// Nothing: whoever watches the node's health has no token.
-    Nothing,
-    /// A token. What it must allow depends on database and statement: ingest and query check that.
+pub enum AuthRequirement {
+    /// No token, for example for health probes.
+    Public,
+    /// Any valid token. The `ingest` and `query` crates check its permissions for the database and
+    /// statement.
     Token,
-    /// A token that administers all databases.
-    AdminOfAll,
+    /// An admin token for all databases.
+    GlobalAdmin,
 }
 
-/// Where calls of Arrow Flight go; each has a path of its own below this one.
-pub const FLIGHT: &str = "/arrow.flight.protocol.FlightService/";
+/// Path prefix of the Arrow Flight methods.
+pub const FLIGHT_PATH_PREFIX: &str = "/arrow.flight.protocol.FlightService/";
 
-/// All paths.
-pub static ROUTES: [(&str, Needs); 21] = [
-    ("/write", Needs::Token),
-    ("/api/v2/write", Needs::Token),
-    ("/api/v3/write_lp", Needs::Token),
-    ("/api/v3/query_sql", Needs::Token),
-    ("/api/v3/configure/database", Needs::Token),
-    ("/api/v3/configure/token", Needs::AdminOfAll),
-    ("/sql", Needs::Token),
-    ("/query", Needs::Token),
-    ("/ping", Needs::Nothing),
-    ("/health", Needs::Nothing),
-    ("/ready", Needs::Nothing),
-    ("/metrics", Needs::Nothing),
-    // QuestDB's clients ask for it before they show anything; it tells nothing but versions.
-    ("/settings", Needs::Nothing),
-    ("/cluster/v1/status", Needs::AdminOfAll),
-    ("/cluster/v1/move", Needs::AdminOfAll),
-    ("/cluster/v1/split", Needs::AdminOfAll),
-    ("/cluster/v1/drain", Needs::AdminOfAll),
-    ("/cluster/v1/hand_over", Needs::AdminOfAll),
-    ("/cluster/v1/recover", Needs::AdminOfAll),
-    ("/", Needs::Nothing),
-    (FLIGHT, Needs::Nothing),
+/// All routes.
+pub static ROUTES: [(&str, AuthRequirement); 21] = [
+    ("/write", AuthRequirement::Token),
+    ("/api/v2/write", AuthRequirement::Token),
+    ("/api/v3/write_lp", AuthRequirement::Token),
+    ("/api/v3/query_sql", AuthRequirement::Token),
+    ("/api/v3/configure/database", AuthRequirement::Token),
+    ("/api/v3/configure/token", AuthRequirement::GlobalAdmin),
+    ("/sql", AuthRequirement::Token),
+    ("/query", AuthRequirement::Token),
+    ("/ping", AuthRequirement::Public),
+    ("/health", AuthRequirement::Public),
+    ("/ready", AuthRequirement::Public),
+    ("/metrics", AuthRequirement::Public),
+    // QuestDB clients request this before authenticating. It reveals only version information.
+    ("/settings", AuthRequirement::Public),
+    ("/cluster/v1/status", AuthRequirement::GlobalAdmin),
+    ("/cluster/v1/move", AuthRequirement::GlobalAdmin),
+    ("/cluster/v1/split", AuthRequirement::GlobalAdmin),
+    ("/cluster/v1/drain", AuthRequirement::GlobalAdmin),
+    ("/cluster/v1/hand_over", AuthRequirement::GlobalAdmin),
+    ("/cluster/v1/recover", AuthRequirement::GlobalAdmin),
+    ("/", AuthRequirement::Public),
+    (FLIGHT_PATH_PREFIX, AuthRequirement::Public),
 ];
 
-/// The place among [`ROUTES`] of the one that answers a path.
+/// Returns the index in [`ROUTES`] of the route that serves `path`.
 pub fn find(path: &str) -> Option<usize> {
-    ROUTES.iter().position(|(listed, _)| *listed == path || *listed == FLIGHT && path.starts_with(FLIGHT))
+    ROUTES.iter().position(|(listed, _)| *listed == path || *listed == FLIGHT_PATH_PREFIX && path.starts_with(FLIGHT_PATH_PREFIX))
 }
 
-/// Whether whoever watches the node's health asks for this path. That is answered when nothing else is.
+/// Returns whether `path` is a health or metrics probe. Probes are served even beyond the
+/// connection limit.
 pub(super) fn is_probe(path: &str) -> bool {
     matches!(path, "/ping" | "/health" | "/ready" | "/metrics")
 }

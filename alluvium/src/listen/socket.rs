@@ -1,7 +1,8 @@
-//! A connection's socket, as hyper reads and writes it.
+//! Socket wrapper between hyper and the TCP or TLS stream.
 //!
-//! It notes what moves, for [`Activity`], and whether the client has left. It ends with a reset where an answer breaks off, and gives the
-//! answers that hyper makes by itself the words of ours. Where bytes of its client are unread at the end, it lingers.
+//! It records I/O and half-closes in [`ConnectionState`], resets the connection if a response is
+//! truncated, and rewrites hyper's built-in error responses. It performs a lingering close if
+//! client data is still unread.
 
 use std::io;
 use std::pin::Pin;
@@ -17,69 +18,80 @@ use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::Sleep;
 
-use super::Doors;
-use super::activity::Activity;
+use super::HttpServices;
+use super::activity::ConnectionState;
 
-/// How long a connection that has said all goes on reading what its client sends.
-const LINGER: Duration = Duration::from_secs(2);
+/// Maximum duration of a lingering close.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A socket that notes what moves, and that puts our words into the answers which hyper gives by itself.
-pub(super) struct Timed<S> {
+/// Socket that records its I/O and rewrites hyper's built-in error responses.
+pub(super) struct TrackedSocket<S> {
     socket: TokioIo<S>,
-    /// The TCP connection beneath.
+    /// Accessor for the underlying TCP stream.
     tcp: fn(&S) -> &TcpStream,
-    activity: Arc<Activity>,
-    doors: Arc<Doors>,
-    /// What was read and put back.
-    put_back: Bytes,
-    /// What is written instead of such an answer, how much of it is written, and how many bytes it stands for.
-    instead: Option<(Vec<u8>, usize, usize)>,
-    /// Whether the system ends the connection with a reset where this process is killed.
-    resets: bool,
-    /// Until when it lingers.
-    lingers: Option<Pin<Box<Sleep>>>,
+    state: Arc<ConnectionState>,
+    services: Arc<HttpServices>,
+    /// Bytes to return before reading from the socket again.
+    pushed_back: Bytes,
+    /// Replacement for a hyper error response: its bytes, the number already written, and the
+    /// length of the original.
+    replacement: Option<(Vec<u8>, usize, usize)>,
+    /// Whether `SO_LINGER` is zero, which makes the kernel reset the connection if the process is
+    /// killed.
+    reset_on_close: bool,
+    /// Deadline of the lingering close, once it has started.
+    linger_timer: Option<Pin<Box<Sleep>>>,
 }
 
-impl<S> Timed<S> {
-    /// Has the connection end with a reset from here on, if its end would be taken for that of an answer: also where the process is
-    /// killed, and nobody is left to say that the answer breaks off.
-    fn expect_the_worst(&mut self) {
-        if !self.resets && self.activity.is_endless() {
-            self.resets = (self.tcp)(self.socket.inner()).set_zero_linger().is_ok();
+impl<S> TrackedSocket<S> {
+    /// Enables reset-on-close if the response is delimited by closing the connection. The client
+    /// then detects truncation even if this process is killed.
+    fn enable_reset_on_close(&mut self) {
+        if !self.reset_on_close && self.state.is_close_delimited() {
+            self.reset_on_close = (self.tcp)(self.socket.inner()).set_zero_linger().is_ok();
         }
     }
 
-    /// The connection may end well: all of the answer is written.
-    fn end_well(&mut self) {
-        if std::mem::take(&mut self.resets) {
-            #[allow(deprecated)] // What blocks is to linger: this takes it back.
-            let _ = (self.tcp)(self.socket.inner()).set_linger(None); // Its client may have closed it already.
+    /// Restores a normal close once the response has been written completely.
+    fn disable_reset_on_close(&mut self) {
+        if std::mem::take(&mut self.reset_on_close) {
+            #[allow(deprecated)] // Deprecated because lingering blocks; this call disables it.
+            let _ = (self.tcp)(self.socket.inner()).set_linger(None); // The client may have closed the socket already.
         }
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> Timed<S> {
-    pub(super) fn new(stream: S, tcp: fn(&S) -> &TcpStream, activity: Arc<Activity>, doors: Arc<Doors>) -> Timed<S> {
-        Timed { socket: TokioIo::new(stream), tcp, activity, doors, put_back: Bytes::new(), instead: None, resets: false, lingers: None }
+impl<S: AsyncRead + AsyncWrite + Unpin> TrackedSocket<S> {
+    pub(super) fn new(stream: S, tcp: fn(&S) -> &TcpStream, state: Arc<ConnectionState>, services: Arc<HttpServices>) -> TrackedSocket<S> {
+        TrackedSocket {
+            socket: TokioIo::new(stream),
+            tcp,
+            state,
+            services,
+            pushed_back: Bytes::new(),
+            replacement: None,
+            reset_on_close: false,
+            linger_timer: None,
+        }
     }
 
-    /// Has the next reads begin with what was read last.
-    pub(super) fn put_back(&mut self, bytes: Bytes) {
-        self.put_back = bytes;
+    /// Pushes back `bytes`, so that the next reads return them first.
+    pub(super) fn push_back(&mut self, bytes: Bytes) {
+        self.pushed_back = bytes;
     }
 
-    /// Notes when the client closes its half of the connection, which wakes the task. hyper does not read while it waits for an answer.
-    /// An error: the client has closed all of it.
-    fn watch_client(&self, cx: &mut Context<'_>) -> io::Result<()> {
+    /// Detects a half-close by the client and wakes the task, since hyper does not read while it
+    /// waits for a response. Fails if the client has closed the connection completely.
+    fn poll_half_close(&self, cx: &mut Context<'_>) -> io::Result<()> {
         let stream = (self.tcp)(self.socket.inner());
         match stream.poll_peek(cx, &mut ReadBuf::new(&mut [0])) {
             Poll::Pending => Ok(()),
             Poll::Ready(Err(error)) => Err(error),
-            // There may be bytes before the end: another request, or the last words of TLS.
+            // Data may precede the EOF: a pipelined request or a TLS `close_notify`.
             Poll::Ready(Ok(_)) => {
                 if matches!(stream.ready(Interest::READABLE).now_or_never(), Some(Ok(ready)) if ready.is_read_closed()) {
-                    // It leaves once; an answer that has nothing for it now is asked again.
-                    if self.activity.client_left() {
+                    // Wake only on the first detection, so that a pending response is polled again.
+                    if self.state.record_half_close() {
                         cx.waker().wake_by_ref();
                     }
                 }
@@ -88,128 +100,131 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Timed<S> {
         }
     }
 
-    /// Throws away what the client has sent and sends, until it closes too. A socket that is closed with unread bytes ends with a reset,
-    /// which takes with it the answers that have not arrived (RFC 9112, 9.6). One that has none now is not kept.
+    /// Discards client data until the client closes too. Closing a socket with unread data sends a
+    /// reset, which can destroy responses that are still in transit (RFC 9112, section 9.6).
+    /// Returns immediately if no data is unread.
     fn poll_linger(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let stream = (self.tcp)(self.socket.inner());
-        let mut unwanted = [0; 16 << 10];
+        let mut discarded = [0; 16 << 10];
         loop {
-            if let Some(end) = &mut self.lingers
-                && (end.as_mut().poll(cx).is_ready() || ready!(stream.poll_read_ready(cx)).is_err())
+            if let Some(timer) = &mut self.linger_timer
+                && (timer.as_mut().poll(cx).is_ready() || ready!(stream.poll_read_ready(cx)).is_err())
             {
                 return Poll::Ready(());
             }
-            match stream.try_read(&mut unwanted) {
-                Ok(1..) => _ = self.lingers.get_or_insert_with(|| Box::pin(tokio::time::sleep(LINGER))),
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock && self.lingers.is_some() => {}
+            match stream.try_read(&mut discarded) {
+                Ok(1..) => _ = self.linger_timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(LINGER_TIMEOUT))),
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock && self.linger_timer.is_some() => {}
                 _ => return Poll::Ready(()),
             }
         }
     }
 
-    fn noted<T>(&self, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
-        self.activity.wrote(written.is_ready());
+    fn record_write<T>(&self, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+        self.state.record_write(written.is_ready());
         written
     }
 
-    /// Notes whether all that was written has reached the socket.
-    fn emptied(&self, flushed: Poll<io::Result<()>>) -> Poll<io::Result<()>> {
-        self.activity.holds(flushed.is_pending());
+    /// Records whether all written data has reached the socket.
+    fn record_flush(&self, flushed: Poll<io::Result<()>>) -> Poll<io::Result<()>> {
+        self.state.set_buffered_output(flushed.is_pending());
         flushed
     }
 
-    /// Gives an answer that hyper gives by itself the names and the body of every other refusal.
-    fn explain(&mut self, bytes: &[u8]) {
-        if self.instead.is_none()
-            && self.activity.is_between_requests()
-            && is_hypers_own(bytes)
-            && let Ok(head) = std::str::from_utf8(bytes)
+    /// If `bytes` is an error response generated by hyper, prepares a replacement with the common
+    /// headers and a JSON body.
+    fn replace_hyper_error(&mut self, bytes: &[u8]) {
+        if self.replacement.is_none()
+            && self.state.is_between_requests()
+            && is_hyper_error_response(bytes)
+            && let Ok(raw_headers) = std::str::from_utf8(bytes)
         {
-            self.instead = Some((self.doors.explained(head), 0, bytes.len()));
+            self.replacement = Some((self.services.rewrite_hyper_error(raw_headers), 0, bytes.len()));
         }
     }
 
-    fn poll_instead(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
-        while let Some((bytes, done, stands_for)) = &mut self.instead {
-            match Pin::new(&mut self.socket).poll_write(cx, &bytes[*done..]) {
+    fn poll_write_replacement(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
+        while let Some((bytes, offset, original_len)) = &mut self.replacement {
+            match Pin::new(&mut self.socket).poll_write(cx, &bytes[*offset..]) {
                 Poll::Ready(Ok(0)) => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                Poll::Ready(Ok(some)) if *done + some == bytes.len() => {
-                    let stands_for = *stands_for;
-                    self.instead = None;
-                    return Poll::Ready(Ok(stands_for));
+                Poll::Ready(Ok(written)) if *offset + written == bytes.len() => {
+                    let original_len = *original_len;
+                    self.replacement = None;
+                    return Poll::Ready(Ok(original_len));
                 }
-                Poll::Ready(Ok(some)) => *done += some,
+                Poll::Ready(Ok(written)) => *offset += written,
                 Poll::Ready(Err(error)) => return Poll::Ready(Err(error)),
                 Poll::Pending => return Poll::Pending,
             }
         }
-        unreachable!("it is called while there is something to write instead")
+        unreachable!("only called while a replacement is pending")
     }
 }
 
-impl<S> Drop for Timed<S> {
+impl<S> Drop for TrackedSocket<S> {
     fn drop(&mut self) {
-        // Over HTTP/1.0 the end of the connection is the end of the answer: one that breaks off ends with a reset. hyper drops the
-        // socket before the answer's body.
-        if self.activity.is_amid_answer() {
-            let _ = (self.tcp)(self.socket.inner()).set_zero_linger(); // Its client may have closed it already.
+        // An HTTP/1.0 response ends when the connection closes, so signal truncation with a reset.
+        // hyper drops the socket before the response body.
+        if self.state.is_mid_response() {
+            let _ = (self.tcp)(self.socket.inner()).set_zero_linger(); // The client may have closed the socket already.
         } else {
-            self.end_well();
+            self.disable_reset_on_close();
         }
     }
 }
 
-/// A whole answer without a body that no code of ours has seen: the refusal of what is no request.
-fn is_hypers_own(bytes: &[u8]) -> bool {
-    let has = |text: &[u8]| bytes.windows(text.len()).any(|window| window == text);
-    bytes.starts_with(b"HTTP/1.") && bytes.get(9) == Some(&b'4') && bytes.ends_with(b"\r\n\r\n") && !has(b"\r\nx-request-id: ")
+/// Returns whether `bytes` is a complete, bodiless 4xx response that hyper generated for a
+/// malformed request.
+fn is_hyper_error_response(bytes: &[u8]) -> bool {
+    let contains = |text: &[u8]| bytes.windows(text.len()).any(|window| window == text);
+    bytes.starts_with(b"HTTP/1.") && bytes.get(9) == Some(&b'4') && bytes.ends_with(b"\r\n\r\n") && !contains(b"\r\nx-request-id: ")
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> Read for Timed<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> Read for TrackedSocket<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, mut buffer: ReadBufCursor<'_>) -> Poll<io::Result<()>> {
-        let read = if self.put_back.is_empty() {
+        let read = if self.pushed_back.is_empty() {
             Pin::new(&mut self.socket).poll_read(cx, buffer)
         } else {
-            let mut some = std::mem::take(&mut self.put_back);
-            if some.len() > buffer.remaining() {
-                self.put_back = some.split_off(buffer.remaining());
+            let mut chunk = std::mem::take(&mut self.pushed_back);
+            if chunk.len() > buffer.remaining() {
+                self.pushed_back = chunk.split_off(buffer.remaining());
             }
-            buffer.put_slice(&some);
+            buffer.put_slice(&chunk);
             Poll::Ready(Ok(()))
         };
         if matches!(read, Poll::Ready(Ok(()))) {
-            self.activity.received();
+            self.state.record_read();
         }
         read
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> Write for Timed<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> Write for TrackedSocket<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.expect_the_worst();
-        self.explain(bytes);
-        let written = match self.instead {
-            Some(_) => self.poll_instead(cx),
+        self.enable_reset_on_close();
+        self.replace_hyper_error(bytes);
+        let written = match self.replacement {
+            Some(_) => self.poll_write_replacement(cx),
             None => Pin::new(&mut self.socket).poll_write(cx, bytes),
         };
-        self.noted(written)
+        self.record_write(written)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.activity.is_watched() {
-            self.watch_client(cx)?;
+        if self.state.is_watching_half_close() {
+            self.poll_half_close(cx)?;
         }
         let flushed = Pin::new(&mut self.socket).poll_flush(cx);
-        self.emptied(flushed)
+        self.record_flush(flushed)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.lingers.is_none() {
-            if !self.activity.is_amid_answer() {
-                self.end_well();
+        if self.linger_timer.is_none() {
+            if !self.state.is_mid_response() {
+                self.disable_reset_on_close();
             }
             let flushed = Pin::new(&mut self.socket).poll_shutdown(cx);
-            ready!(self.emptied(flushed))?;
+            ready!(self.record_flush(flushed))?;
         }
         self.poll_linger(cx).map(Ok)
     }
@@ -218,17 +233,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Write for Timed<S> {
         self.socket.is_write_vectored()
     }
 
-    fn poll_write_vectored(mut self: Pin<&mut Self>, cx: &mut Context<'_>, pieces: &[io::IoSlice<'_>]) -> Poll<io::Result<usize>> {
-        if let [piece] = pieces {
-            // Small answers are one piece, and the system takes that faster than a list of one.
-            return self.poll_write(cx, piece);
+    fn poll_write_vectored(mut self: Pin<&mut Self>, cx: &mut Context<'_>, slices: &[io::IoSlice<'_>]) -> Poll<io::Result<usize>> {
+        if let [slice] = slices {
+            // Small responses have a single slice, for which `write` is faster than `writev`.
+            return self.poll_write(cx, slice);
         }
-        self.expect_the_worst();
-        self.explain(pieces.first().map_or(&[], |piece| piece));
-        let written = match self.instead {
-            Some(_) => self.poll_instead(cx),
-            None => Pin::new(&mut self.socket).poll_write_vectored(cx, pieces),
+        self.enable_reset_on_close();
+        self.replace_hyper_error(slices.first().map_or(&[], |slice| slice));
+        let written = match self.replacement {
+            Some(_) => self.poll_write_replacement(cx),
+            None => Pin::new(&mut self.socket).poll_write_vectored(cx, slices),
         };
-        self.noted(written)
+        self.record_write(written)
     }
 }

@@ -1,6 +1,7 @@
-//! The few connections beyond the cap.
+//! Slots for the few connections accepted beyond the connection limit.
 //!
-//! One that asks nothing keeps no new one waiting: when all places are taken, the oldest of those gives up its own.
+//! An idle connection never blocks a new one: if all slots are in use, the oldest idle connection
+//! is evicted.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -8,33 +9,34 @@ use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::AbortHandle;
 
-use super::activity::Activity;
+use super::activity::ConnectionState;
 
-/// The places beyond the cap, and who has them.
-pub(super) struct Spares {
-    free: Arc<Semaphore>,
-    /// The oldest first.
-    taken: VecDeque<(Arc<Activity>, AbortHandle)>,
+/// Overflow slots and the connections that occupy them.
+pub(super) struct OverflowSlots {
+    slots: Arc<Semaphore>,
+    /// Occupying connections, oldest first.
+    connections: VecDeque<(Arc<ConnectionState>, AbortHandle)>,
 }
 
-impl Spares {
-    pub(super) fn new(places: u32) -> Spares {
-        Spares { free: Arc::new(Semaphore::new(places as usize)), taken: VecDeque::new() }
+impl OverflowSlots {
+    pub(super) fn new(capacity: u32) -> OverflowSlots {
+        OverflowSlots { slots: Arc::new(Semaphore::new(capacity as usize)), connections: VecDeque::new() }
     }
 
-    /// A place; [`took`](Spares::took) tells who has got it.
-    pub(super) async fn place(&mut self) -> OwnedSemaphorePermit {
-        self.taken.retain(|(_, connection)| !connection.is_finished());
-        if self.free.available_permits() == 0
-            && let Some(silent) = self.taken.iter().position(|(activity, _)| activity.is_silent())
-            && let Some((_, connection)) = self.taken.remove(silent)
+    /// Acquires a slot, evicting an idle connection if necessary. Call
+    /// [`register`](OverflowSlots::register) with the connection that receives it.
+    pub(super) async fn acquire(&mut self) -> OwnedSemaphorePermit {
+        self.connections.retain(|(_, connection)| !connection.is_finished());
+        if self.slots.available_permits() == 0
+            && let Some(idle_index) = self.connections.iter().position(|(state, _)| state.is_idle())
+            && let Some((_, connection)) = self.connections.remove(idle_index)
         {
             connection.abort();
         }
-        self.free.clone().acquire_owned().await.expect("the semaphore is never closed")
+        self.slots.clone().acquire_owned().await.expect("the semaphore is never closed")
     }
 
-    pub(super) fn took(&mut self, activity: Arc<Activity>, connection: AbortHandle) {
-        self.taken.push_back((activity, connection));
+    pub(super) fn register(&mut self, state: Arc<ConnectionState>, connection: AbortHandle) {
+        self.connections.push_back((state, connection));
     }
 }

@@ -1,4 +1,4 @@
-//! The doors for clients: ingest and query are wired to the shards, and both to the accept loop.
+//! Wires the ingest and query services to the cluster and to the client listener.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -12,48 +12,48 @@ use axum::routing::any;
 use axum::{Extension, Router};
 use cluster::{Clock, Cluster};
 use http::StatusCode;
-use ingest::admission::Admission;
+use ingest::admission::AdmissionController;
 use ingest::{Ingest, IngestOptions, RequestId};
 use model::Timestamp;
 use prometheus_client::registry::Registry;
-use query::{Engine, QueryOptions, RunOptions, Sources};
+use query::{Engine, QueryOptions, RunOptions, SystemSources};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::{Error, seed};
-use crate::config::Loaded;
-use crate::listen::peers::PeerPort;
-use crate::listen::routes::FLIGHT;
-use crate::listen::{self, Doors, Gate, Hosts, Limits};
-use crate::shards::ShardFigures;
-use crate::tls::Tls;
-use crate::tokens::Outside;
+use crate::config::LoadedConfig;
+use crate::listen::peers::PeerListener;
+use crate::listen::routes::FLIGHT_PATH_PREFIX;
+use crate::listen::{self, Authenticator, ConnectionLimits, HostAllowlist, HttpServices};
+use crate::shards::ShardMetrics;
+use crate::tls::ReloadableTls;
+use crate::tokens::LocalToken;
 use crate::{operate, telemetry, tokens};
 
-/// Where clients come in, and what they are asked.
-pub(super) struct Door {
+/// Bound client socket with its connection, TLS and authentication settings.
+pub(super) struct ClientEndpoint {
     pub(super) listener: TcpListener,
-    /// So many at a time.
-    pub(super) connections: u32,
+    /// Maximum number of open connections.
+    pub(super) max_connections: u32,
     pub(super) http: SocketAddr,
-    /// How others reach it.
-    pub(super) reached: String,
+    /// Advertised HTTP address.
+    pub(super) advertised_http: String,
     pub(super) rpc: Option<String>,
-    pub(super) tls: Option<Arc<Tls>>,
-    pub(super) outside: Vec<Outside>,
+    pub(super) tls: Option<Arc<ReloadableTls>>,
+    pub(super) local_tokens: Vec<LocalToken>,
 }
 
-/// Wires ingest and query to the shards and to the accept loop.
-pub(super) fn open(
-    loaded: &Loaded,
+/// Creates the ingest and query services and spawns the accept loop.
+pub(super) fn start_services(
+    config: &LoadedConfig,
     cluster: Arc<Cluster>,
     clock: Clock,
-    door: Door,
-    peers: Option<&PeerPort>,
-    closed: watch::Receiver<Option<tokio::time::Instant>>,
+    endpoint: ClientEndpoint,
+    peers: Option<&PeerListener>,
+    shutdown: watch::Receiver<Option<tokio::time::Instant>>,
 ) -> Result<(Arc<Ingest>, JoinHandle<()>), Error> {
-    let settings = &loaded.settings;
+    let settings = &config.settings;
     let ingest = Ingest::new(
         cluster.clone(),
         IngestOptions {
@@ -62,62 +62,63 @@ pub(super) fn open(
             max_line_bytes: settings.max_line_bytes.0 as usize,
             max_in_flight_bytes: settings.max_in_flight_bytes.0,
             clock: clock.clone(),
-            origin: u128::from(seed()) << 64 | u128::from(seed()),
+            producer_id: u128::from(seed()) << 64 | u128::from(seed()),
         },
     );
     let options = QueryOptions {
         memory_bytes: settings.query_memory_bytes.0 as usize,
         spill_bytes: settings.query_spill_bytes.0,
-        spill_files: crate::open_files::spill_files(),
+        spill_files: crate::open_files::max_spill_files(),
         default_timeout: settings.query_timeout.0,
         max_concurrent: settings.query_max_concurrent as usize,
         max_concurrent_per_token: settings.query_max_concurrent_per_token as usize,
         max_sql_bytes: settings.query_max_sql_bytes.0 as usize,
         ..QueryOptions::new(settings.data_dir.join("spill"), clock.clone())
     };
-    let sources = sources(loaded, &door, cluster.this_node().started, ingest.clone());
+    let sources = system_sources(config, &endpoint, cluster.this_node().started, ingest.clone());
     let engine = Engine::new(cluster.clone(), options, sources)?;
-    ingest.ask_by(ask_sql(engine.clone()));
+    ingest.set_sql_runner(sql_callback(engine.clone()));
     if let Some(peers) = peers {
-        peers.connect(engine.peer_service());
+        peers.register_query_service(engine.peer_service());
     }
 
     let mut registry = telemetry::registry();
-    let listen_metrics = listen::Metrics::default();
+    let listen_metrics = listen::HttpMetrics::default();
     cluster.metrics().register(&mut registry);
     ingest.metrics().register(&mut registry);
     engine.metrics().register(&mut registry);
     listen_metrics.register(&mut registry);
-    registry.register_collector(Box::new(ShardFigures::new(cluster.clone())));
+    registry.register_collector(Box::new(ShardMetrics::new(cluster.clone())));
 
-    let router = router(ingest.clone(), engine, cluster.clone(), clock, door.outside.clone(), registry, door.reached.clone());
-    let hosts = Hosts::new([&settings.listen, &settings.node_id].into_iter().chain(&settings.advertise.0).map(String::as_str));
-    let limits = Limits { connections: door.connections, ..Limits::default() };
-    let gate = Arc::new(Gate::new(cluster, door.outside, hosts, door.http.ip().is_loopback()));
-    let admission = Admission::new(settings.max_in_flight_bytes.0);
-    let doors = Doors { ingest: ingest.clone(), router, admission, gate, tls: door.tls, metrics: listen_metrics };
-    Ok((ingest, tokio::spawn(listen::serve(door.listener, doors, limits, closed))))
+    let router =
+        router(ingest.clone(), engine, cluster.clone(), clock, endpoint.local_tokens.clone(), registry, endpoint.advertised_http.clone());
+    let hosts = HostAllowlist::new([&settings.listen, &settings.node_id].into_iter().chain(&settings.advertise.0).map(String::as_str));
+    let limits = ConnectionLimits { connections: endpoint.max_connections, ..ConnectionLimits::default() };
+    let authenticator = Arc::new(Authenticator::new(cluster, endpoint.local_tokens, hosts, endpoint.http.ip().is_loopback()));
+    let admission = AdmissionController::new(settings.max_in_flight_bytes.0);
+    let services = HttpServices { ingest: ingest.clone(), router, admission, authenticator, tls: endpoint.tls, metrics: listen_metrics };
+    Ok((ingest, tokio::spawn(listen::serve(endpoint.listener, services, limits, shutdown))))
 }
 
-/// What SQL shows of this process.
-fn sources(loaded: &Loaded, door: &Door, started: Option<Timestamp>, ingest: Arc<Ingest>) -> Sources {
-    let settings: Vec<query::Setting> = loaded
+/// Builds the data sources for the system tables that describe this process.
+fn system_sources(config: &LoadedConfig, endpoint: &ClientEndpoint, started: Option<Timestamp>, ingest: Arc<Ingest>) -> SystemSources {
+    let settings: Vec<query::SettingRow> = config
         .effective
         .iter()
-        .map(|s| query::Setting { name: s.key.clone(), value: s.value.clone(), origin: s.origin.to_string() })
+        .map(|s| query::SettingRow { name: s.key.clone(), value: s.value.clone(), origin: s.source.to_string() })
         .collect();
-    let this_node = query::Node {
-        node_id: loaded.settings.node_id.clone(),
-        roles: loaded.settings.roles.to_string(),
-        http: door.reached.clone(),
-        rpc: door.rpc.clone(),
+    let this_node = query::NodeRow {
+        node_id: config.settings.node_id.clone(),
+        roles: config.settings.roles.to_string(),
+        http: endpoint.advertised_http.clone(),
+        rpc: endpoint.rpc.clone(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
-        // Until the cluster says that it drains.
+        // Overridden once the cluster marks the node as draining.
         state: "ready".to_owned(),
         started,
     };
-    let refused = move || {
-        let lines = ingest.refused_lines().into_iter().map(|line| query::RefusedLine {
+    let rejected_lines = move || {
+        let lines = ingest.rejected_lines().into_iter().map(|line| query::RejectedLineRow {
             time: line.time,
             database: line.database.to_string(),
             line_number: line.line_number,
@@ -127,21 +128,22 @@ fn sources(loaded: &Loaded, door: &Door, started: Option<Timestamp>, ingest: Arc
         });
         lines.collect()
     };
-    Sources {
+    SystemSources {
         settings: Box::new(move || settings.clone()),
-        refused_lines: Box::new(refused),
+        rejected_lines: Box::new(rejected_lines),
         nodes: Box::new(move || vec![this_node.clone()]),
     }
 }
 
-/// Answers what ingest is asked of points (`SHOW TAG VALUES`) and only query can read.
-fn ask_sql(engine: Arc<Engine>) -> ingest::AskSql {
+/// Returns the callback through which `ingest` runs SQL for InfluxQL statements that read data,
+/// such as `SHOW TAG VALUES`.
+fn sql_callback(engine: Arc<Engine>) -> ingest::SqlRunner {
     Arc::new(move |access, database, sql| {
         let engine = engine.clone();
         Box::pin(async move {
             let options = RunOptions { access, ..RunOptions::default() };
-            let answer = engine.run(&database, &sql, options).await.map_err(|e| e.to_string())?;
-            let batches = answer.collect().await.map_err(|e| e.to_string())?;
+            let result = engine.run(&database, &sql, options).await.map_err(|e| e.to_string())?;
+            let batches = result.collect().await.map_err(|e| e.to_string())?;
             let mut values = Vec::new();
             for batch in batches {
                 let column = cast(batch.column(0), &DataType::Utf8).map_err(|e| e.to_string())?;
@@ -152,39 +154,39 @@ fn ask_sql(engine: Arc<Engine>) -> ingest::AskSql {
     })
 }
 
-/// All that is answered beside the writes.
+/// Builds the router for all requests other than writes.
 pub fn router(
     ingest: Arc<Ingest>,
     engine: Arc<Engine>,
     cluster: Arc<Cluster>,
     clock: Clock,
-    outside: Vec<tokens::Outside>,
+    local_tokens: Vec<tokens::LocalToken>,
     registry: Registry,
     http: String,
 ) -> Router {
     ingest::http::router(ingest)
         .merge(query::http::router(engine))
         .merge(telemetry::router(registry))
-        .merge(tokens::http::router(cluster.clone(), clock, outside))
+        .merge(tokens::http::router(cluster.clone(), clock, local_tokens))
         .merge(operate::http::router(cluster, http))
-        .route("/", any(later))
-        .route(&format!("{FLIGHT}{{call}}"), any(later))
-        .method_not_allowed_fallback(other_method)
-        .fallback(nowhere)
+        .route("/", any(not_implemented))
+        .route(&format!("{FLIGHT_PATH_PREFIX}{{call}}"), any(not_implemented))
+        .method_not_allowed_fallback(method_not_allowed)
+        .fallback(not_found)
 }
 
-async fn later(Extension(id): Extension<RequestId>, request: Request) -> Response {
-    listen::refusal(StatusCode::NOT_IMPLEMENTED, &format!("{} is not available yet", request.uri().path()), id)
+async fn not_implemented(Extension(id): Extension<RequestId>, request: Request) -> Response {
+    listen::error_response(StatusCode::NOT_IMPLEMENTED, &format!("{} is not implemented yet", request.uri().path()), id)
 }
 
-async fn other_method(Extension(id): Extension<RequestId>, request: Request) -> Response {
-    listen::other_method(&request, id)
+async fn method_not_allowed(Extension(id): Extension<RequestId>, request: Request) -> Response {
+    listen::method_not_allowed_response(&request, id)
 }
 
-async fn nowhere(Extension(id): Extension<RequestId>, request: Request) -> Response {
-    let way_out = match request.uri().path() {
-        "/api/v2/query" => ": Flux is not spoken here, ask in SQL at /api/v3/query_sql or /sql",
+async fn not_found(Extension(id): Extension<RequestId>, request: Request) -> Response {
+    let hint = match request.uri().path() {
+        "/api/v2/query" => "; Flux is not supported, use SQL at /api/v3/query_sql or /sql",
         _ => "",
     };
-    listen::refusal(StatusCode::NOT_FOUND, &format!("there is nothing at {}{way_out}", request.uri().path()), id)
+    listen::error_response(StatusCode::NOT_FOUND, &format!("not found: {}{hint}", request.uri().path()), id)
 }

@@ -1,4 +1,4 @@
-//! Why a node does not start.
+//! Node startup errors.
 
 use std::io;
 use std::net::SocketAddr;
@@ -6,111 +6,106 @@ use std::path::PathBuf;
 
 use crate::{tls, tokens};
 
-/// Why a node does not start.
+/// Error that prevents a node from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// An address that is none.
-    #[error("--{flag} {listen} is no address: {why}; write it like {like}")]
-    BadListen {
-        /// The setting.
+    /// A listen address could not be parsed or resolved.
+    #[error("invalid --{flag} address {listen}: {reason}; expected an address such as {example}")]
+    InvalidListenAddress {
+        /// Name of the flag.
         flag: &'static str,
-        /// One that is.
-        like: &'static str,
-        /// The text.
+        /// Example of a valid address.
+        example: &'static str,
+        /// Address as given.
         listen: String,
-        /// Why.
-        why: io::Error,
+        /// Underlying error.
+        reason: io::Error,
     },
-    /// An address that others can reach, and nothing that keeps them out.
+    /// The HTTP address is reachable from other hosts, but no access token exists.
     #[error(
-        "refusing to listen on {listen}: there are no access tokens yet, so whoever reaches that address could read, write and drop \
-         everything\n  ways out: an admin token from outside (ALLUVIUM_ADMIN_TOKEN or --admin-token-file FILE); or start with \
-         --listen 127.0.0.1:{port} first and run 'alluvium token create admin --can admin'; or stay on loopback (the default)"
+        "cannot listen on {listen} without an access token: anyone who can reach this address could read, write and drop all data\n  hint: set ALLUVIUM_ADMIN_TOKEN or --admin-token-file FILE; or start with --listen 127.0.0.1:{port} first and run 'alluvium token create admin --can admin'; or keep the default loopback address"
     )]
-    Exposed {
-        /// The address.
+    UnauthenticatedListener {
+        /// Listen address.
         listen: String,
-        /// Its port.
+        /// Listen port.
         port: u16,
     },
-    /// An address for peers that others can reach, and nothing that keeps them out.
+    /// The RPC address is reachable from other hosts, but peers are not authenticated.
     #[error(
-        "refusing to listen on {listen} for other nodes: without a secret whoever reaches that address could take part in the cluster\n  \
-         ways out: --cluster-secret-file FILE, the same on all nodes; or mutual TLS (--rpc-tls-cert, --rpc-tls-key, --rpc-ca); or \
-         --rpc-listen 127.0.0.1:2559 (the default is loopback)"
+        "cannot listen for peers on {listen} without authentication: anyone who can reach this address could join the cluster\n  hint: use --cluster-secret-file FILE with the same secret on all nodes; or mutual TLS (--rpc-tls-cert, --rpc-tls-key, --rpc-ca); or keep the default --rpc-listen 127.0.0.1:2559"
     )]
-    ExposedPeers {
-        /// The address.
+    UnauthenticatedPeerListener {
+        /// RPC listen address.
         listen: String,
     },
-    /// Peers on other machines, and an address for them that only this one reaches.
+    /// A seed node is on another host, but the RPC address is loopback.
     #[error(
-        "{seed} of --join is on another machine, which cannot reach this node at {rpc}\n  \
-         --rpc-listen HOST:PORT chooses an address that it can; or --rpc-advertise HOST:PORT names one that leads here"
+        "seed node {seed} (--join) is on another host and cannot reach this node at {rpc}\n  hint: listen on a reachable address with --rpc-listen HOST:PORT, or advertise one with --rpc-advertise HOST:PORT"
     )]
-    OutOfReach {
-        /// A node to join.
+    UnreachableFromSeed {
+        /// Address of the seed node.
         seed: String,
-        /// Where this one listens for it.
+        /// This node's RPC listen address.
         rpc: SocketAddr,
     },
-    /// The cluster's secret cannot be used.
-    #[error("could not read the cluster secret from {}: {why}", path.display())]
-    Secret {
-        /// The file.
+    /// The cluster secret is unreadable or invalid.
+    #[error("could not read the cluster secret from {}: {reason}", path.display())]
+    ClusterSecret {
+        /// Path of the secret file.
         path: PathBuf,
-        /// Why.
-        why: String,
+        /// Description of the problem.
+        reason: String,
     },
-    /// The port is somebody else's.
+    /// A listen address could not be bound.
     #[error(
-        "could not listen on {listen}: {why}\n  is another alluvium running? --{flag} HOST:PORT chooses another address, port 0 any free one"
+        "could not listen on {listen}: {reason}\n  hint: check whether another alluvium process is running, or choose another address with --{flag} HOST:PORT (port 0 picks a free port)"
     )]
     Listen {
-        /// The setting.
+        /// Name of the flag.
         flag: &'static str,
-        /// The address.
+        /// Listen address.
         listen: String,
-        /// Why.
-        why: io::Error,
+        /// Underlying error.
+        reason: io::Error,
     },
-    /// The data directory cannot be used.
-    #[error("could not {doing} {}: {source}\n  --data-dir DIR chooses another place", path.display())]
+    /// An operation on the data directory failed.
+    #[error("could not {operation} {}: {source}\n  hint: choose another location with --data-dir DIR", path.display())]
     DataDir {
-        /// What was tried.
-        doing: &'static str,
-        /// The folder or file.
+        /// Operation that failed.
+        operation: &'static str,
+        /// Path of the directory or file.
         path: PathBuf,
-        /// The system's reason.
+        /// Underlying error.
         source: io::Error,
     },
-    /// The admin token from outside cannot be used.
+    /// The configured admin token or the reset token is unreadable or invalid.
     #[error(transparent)]
     Token(#[from] tokens::Error),
-    /// The certificates cannot be used.
+    /// The TLS certificates could not be loaded.
     #[error(transparent)]
     Tls(#[from] tls::Error),
-    /// What storage said.
+    /// Error from the storage layer.
     #[error(transparent)]
     Storage(#[from] storage::Error),
-    /// What the shards said.
+    /// Error from the cluster layer.
     #[error(transparent)]
     Cluster(#[from] cluster::Error),
-    /// What the SQL engine said.
+    /// Error from the query engine.
     #[error(transparent)]
     Query(#[from] query::Error),
 }
 
 impl Error {
-    /// Whether it is a setting that keeps the node from starting.
-    pub(crate) fn is_of_settings(&self) -> bool {
+    /// Returns whether the error is caused by invalid configuration.
+    pub(crate) fn is_config_error(&self) -> bool {
         matches!(
             self,
-            Error::BadListen { .. }
-                | Error::Exposed { .. }
-                | Error::ExposedPeers { .. }
-                | Error::OutOfReach { .. }
-                | Error::Secret { .. }
+            Error::InvalidListenAddress { .. }
+                | Error::UnauthenticatedListener { .. }
+                | Error::UnauthenticatedPeerListener { .. }
+                | Error::UnreachableFromSeed { .. }
+                | Error::ClusterSecret { .. }
                 | Error::Token(_)
                 | Error::Tls(_)
         )

@@ -1,10 +1,15 @@
-//! A running node: what it is made of, in which order it starts, and how it stops.
+//! Node lifecycle: components, startup and shutdown.
 //!
-//! Start: lock the data directory, take the ports, answer peers, find the cluster, open the shards (which replays their
-//! logs), open the doors, then say `ready` and leave `node.json`. Clients who come earlier wait, and are told so after a
-//! while. Stop: let others lead what this node leads, close the doors, let requests under way be answered and other nodes' queries
-//! end, stop the shards, then the port for peers; all of it within the drain timeout and little more, as whoever told the node to stop
-//! may kill it then. A node that is killed at any point starts again from what is on disk; `node.json` may then be stale, its `pid` tells.
+//! Startup locks the data directory, binds the ports, starts serving peers, discovers the cluster,
+//! opens the shards (replaying their WALs), starts serving clients, and finally writes `node.json`
+//! and reports readiness. Clients that connect earlier wait, and receive a 503 after a few seconds.
+//!
+//! Shutdown transfers leadership, stops accepting clients, drains in-flight requests and peer
+//! queries, stops the shards and closes the peer port. It takes little more than the drain timeout,
+//! because a supervisor may kill the process after that.
+//!
+//! A node that is killed at any point recovers from disk. `node.json` may then be stale, which can
+//! be detected from its `pid`.
 
 mod directory;
 mod doors;
@@ -18,227 +23,255 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use cluster::{Clock, Cluster, ClusterOptions};
-use ingest::{Ingest, RequestIds};
+use ingest::{Ingest, RequestIdGenerator};
 use model::Timestamp;
-use storage::disk::{DirLock, Disk, RealDisk};
+use storage::disk::{DirLock, FileSystem, LocalFileSystem};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 pub(crate) use self::directory::PEERS_FILE;
-use self::doors::Door;
+use self::doors::ClientEndpoint;
 pub use self::doors::router;
 pub use self::error::Error;
-pub(crate) use self::exposure::check;
-use crate::config::{Loaded, Settings};
-use crate::listen::peers::PeerPort;
-use crate::open_files::Connections;
-use crate::tokens::Outside;
+pub(crate) use self::exposure::validate_config;
+use crate::config::{LoadedConfig, Settings};
+use crate::listen::peers::PeerListener;
+use crate::open_files::ConnectionBudget;
+use crate::tokens::LocalToken;
 use crate::{open_files, starting, tokens};
 
-/// Connections to the port for peers over which nobody has shown yet that he is one: after a start all peers come at once.
-const STRANGERS: u32 = 1_000;
-/// How long a node waits for others: that stops, to lead what it leads; that starts, to know its new token.
-const HAND_OVER: Duration = Duration::from_secs(5);
-/// How long a node that stops may take at least to settle what it was given and to close its logs, also where requests have taken all of the
-/// time.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// What other nodes' queries leave of the drain timeout for that, or a third of it where it is short: they can begin anew, and writes that
-/// are not settled have an unknown outcome.
-const LEFT_BY_QUERIES: Duration = Duration::from_secs(5);
-/// No stop is waited for longer.
-const LONGEST_DRAIN: Duration = Duration::from_secs(365 * 86_400);
-/// A process that was killed keeps its directory and its ports until the system has taken back its memory.
-const LEAVING_TIMEOUT: Duration = Duration::from_secs(3);
-const LOOK_AGAIN: Duration = Duration::from_millis(20);
+/// Maximum number of unauthenticated connections to the peer port. It is high because all peers
+/// connect at once after a start.
+const MAX_UNAUTHENTICATED_PEERS: u32 = 1_000;
+/// Maximum wait for leadership transfer at shutdown, and for committing a reset token at startup.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Minimum time allowed for finishing accepted writes and closing the WALs at shutdown, even if
+/// requests used up the drain timeout.
+const MIN_CLOSE_TIME: Duration = Duration::from_secs(1);
+/// Part of the drain timeout (at most a third) that is reserved for closing and is not available to
+/// peer queries. Queries can be retried, whereas interrupted writes have an unknown outcome.
+const CLOSE_RESERVE: Duration = Duration::from_secs(5);
+/// Upper limit on the drain timeout.
+const MAX_DRAIN_TIMEOUT: Duration = Duration::from_secs(365 * 86_400);
+/// Maximum wait for the directory lock and ports. A killed process holds them until the kernel has
+/// reclaimed its memory.
+const RESOURCE_RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// What there is to say about a node that has become ready.
+/// Information about a node that has become ready.
 #[derive(Clone, Debug)]
-pub struct Ready {
-    /// Where it speaks HTTP.
+pub struct StartupInfo {
+    /// Bound HTTP address.
     pub http: SocketAddr,
-    /// The same as a URL.
+    /// The HTTP address as a URL.
     pub url: String,
-    /// Whether requests need an access token.
+    /// Whether requests require an access token.
     pub needs_token: bool,
-    /// Its shards.
+    /// Number of shards.
     pub shards: usize,
-    /// Whether its data directory was empty.
+    /// Whether the data directory was empty at startup.
     pub is_new: bool,
-    /// Room on its disk, where that is known.
+    /// Free disk space in bytes, if known.
     pub free_bytes: Option<u64>,
-    /// How long it took.
-    pub took: Duration,
+    /// Duration of the startup.
+    pub startup_time: Duration,
 }
 
-/// A node that answers.
+/// A running node.
 pub struct Node {
-    ready: Ready,
+    startup_info: StartupInfo,
     cluster: Arc<Cluster>,
     ingest: Arc<Ingest>,
-    /// Until when requests under way may be answered, once the node stops.
-    closing: watch::Sender<Option<tokio::time::Instant>>,
-    doors: JoinHandle<()>,
-    peers: Option<PeerPort>,
+    /// Starts the listener's shutdown by publishing the drain deadline.
+    shutdown_tx: watch::Sender<Option<tokio::time::Instant>>,
+    accept_loop: JoinHandle<()>,
+    peers: Option<PeerListener>,
     drain_timeout: Duration,
     node_file: PathBuf,
     _lock: DirLock,
 }
 
 impl Node {
-    /// Starts a node; it is ready when this returns.
-    pub async fn start(loaded: &Loaded) -> Result<Node, Error> {
+    /// Starts a node and returns once it is ready. Waits indefinitely if its cluster is
+    /// unavailable.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the configuration is invalid or insecure, if a port or the data directory is in
+    /// use, or if the stored data cannot be opened.
+    pub async fn start(config: &LoadedConfig) -> Result<Node, Error> {
         let started = Instant::now();
-        let settings = &loaded.settings;
+        let settings = &config.settings;
         let has_peers = directory::has_peers(settings);
-        let strangers = if has_peers { STRANGERS } else { 0 };
-        let connections = open_files::connections(Connections { clients: settings.max_connections, strangers });
-        let address = ports::address_of("listen", &settings.listen).await?;
-        let outside = tokens::from_outside(loaded, now())?;
-        exposure::check_clients(settings, address, outside.is_some() || exposure::may_have_tokens(settings))?;
-        let tls = ports::tls_of(settings)?;
-        let is_new = directory::make(&settings.data_dir)?;
+        let max_unauthenticated = if has_peers { MAX_UNAUTHENTICATED_PEERS } else { 0 };
+        let connections = open_files::allocate_connection_budget(ConnectionBudget {
+            clients: settings.max_connections,
+            unauthenticated_peers: max_unauthenticated,
+        });
+        let address = ports::resolve_listen_address("listen", &settings.listen).await?;
+        let admin_token = tokens::load_admin_token(config, now())?;
+        exposure::check_client_address(settings, address, admin_token.is_some() || exposure::may_have_tokens(settings))?;
+        let tls = ports::load_client_tls(settings)?;
+        let is_new = directory::create_data_dir(&settings.data_dir)?;
         let is_in_use = |error: &storage::Error| matches!(error, storage::Error::InUse { .. });
-        let lock = once_left(is_in_use, || DirLock::take(&settings.data_dir)).await?;
+        let lock = retry_while_in_use(is_in_use, || DirLock::acquire(&settings.data_dir)).await?;
         let node_file = settings.data_dir.join("node.json");
-        directory::remove_if_there(&node_file)?;
-        let (listener, http) = ports::take(settings, address).await?;
-        let (peers, met) = match has_peers {
+        directory::remove_if_exists(&node_file)?;
+        let (listener, http) = ports::bind_client_port(settings, address).await?;
+        let (peers, peer_options) = match has_peers {
             false => (None, None),
             true => {
-                let (port, door) = ports::open_for_peers(settings, connections.strangers).await?;
-                let met = ports::peer_options(settings, http, port.address(), door);
-                (Some(port), Some(met))
+                let (port, peer_server) = ports::start_peer_listener(settings, connections.unauthenticated_peers).await?;
+                let peer_options = ports::peer_options(settings, http, port.address(), peer_server);
+                (Some(port), Some(peer_options))
             }
         };
-        let rpc = met.as_ref().map(|met| met.rpc.clone());
-        let alone = || settings.advertise.0.clone().unwrap_or_else(|| http.to_string());
-        let reached = met.as_ref().map_or_else(alone, |met| met.http.clone());
+        let rpc = peer_options.as_ref().map(|peer_options| peer_options.rpc.clone());
+        let standalone_address = || settings.advertise.0.clone().unwrap_or_else(|| http.to_string());
+        let advertised_http = peer_options.as_ref().map_or_else(standalone_address, |peer_options| peer_options.http.clone());
 
         let clock: Clock = Arc::new(now);
-        let disk: Arc<dyn Disk> = Arc::new(RealDisk);
+        let disk: Arc<dyn FileSystem> = Arc::new(LocalFileSystem);
         let cluster = tokio::select! {
-            started = Cluster::start(ClusterOptions { peers: met, ..cluster_options(settings, disk.clone(), clock.clone()) }) => started?,
-            never = starting::answer(&listener, tls.as_ref(), RequestIds::new(seed())) => match never {},
+            started = Cluster::start(ClusterOptions { peers: peer_options, ..cluster_options(settings, disk.clone(), clock.clone()) }) => started?,
+            never = starting::respond_unavailable(&listener, tls.as_ref(), RequestIdGenerator::new(seed())) => match never {},
         };
         if has_peers {
-            directory::leave_peers_file(&settings.data_dir)?;
+            directory::write_peers_marker(&settings.data_dir)?;
         }
-        let reset = tokens::reset_left(&settings.data_dir)?;
-        if let Err(exposed) = exposure::check_clients(settings, address, outside.is_some() || reset.is_some() || cluster.has_tokens()) {
+        let reset = tokens::read_reset_token(&settings.data_dir)?;
+        if let Err(error) =
+            exposure::check_client_address(settings, address, admin_token.is_some() || reset.is_some() || cluster.has_tokens())
+        {
             cluster.shutdown().await;
-            return Err(exposed);
+            return Err(error);
         }
-        let mut outside: Vec<Outside> = outside.into_iter().map(Outside::new).collect();
+        let mut local_tokens: Vec<LocalToken> = admin_token.into_iter().map(LocalToken::new).collect();
         if let Some(token) = reset {
-            let token = Outside::new(token);
-            let handing_over = tokio::spawn(tokens::hand_over(cluster.clone(), token.clone(), settings.data_dir.clone()));
-            // Where the cluster cannot decide yet, whoever made the token gets in here all the same.
-            if !matches!(tokio::time::timeout(HAND_OVER, handing_over).await, Ok(Ok(true))) {
-                outside.push(token);
+            let token = LocalToken::new(token);
+            let commit_task = tokio::spawn(tokens::commit_reset_token(cluster.clone(), token.clone(), settings.data_dir.clone()));
+            // If the cluster cannot commit the token yet, accept it locally in the meantime.
+            if !matches!(tokio::time::timeout(TRANSFER_TIMEOUT, commit_task).await, Ok(Ok(true))) {
+                local_tokens.push(token);
             }
         }
-        let needs_token = !outside.is_empty() || cluster.has_tokens();
+        let needs_token = !local_tokens.is_empty() || cluster.has_tokens();
         let shards = cluster.shards().len();
         let url = format!("{}://{http}", if tls.is_some() { "https" } else { "http" });
-        let (closing, closed) = watch::channel(None);
-        let door = Door { listener, connections: connections.clients, http, reached, rpc, tls, outside };
-        let (ingest, doors) = doors::open(loaded, cluster.clone(), clock, door, peers.as_ref(), closed)?;
+        let (shutdown_tx, shutdown_rx) = watch::channel(None);
+        let endpoint = ClientEndpoint { listener, max_connections: connections.clients, http, advertised_http, rpc, tls, local_tokens };
+        let (ingest, accept_loop) = doors::start_services(config, cluster.clone(), clock, endpoint, peers.as_ref(), shutdown_rx)?;
 
-        directory::write_node_file(&node_file, &settings.node_id, http, peers.as_ref().map(PeerPort::address))?;
+        directory::write_node_file(&node_file, &settings.node_id, http, peers.as_ref().map(PeerListener::address))?;
         let free_bytes = disk.free_bytes(&settings.data_dir).ok();
-        let ready = Ready { http, url, needs_token, shards, is_new, free_bytes, took: started.elapsed() };
-        Ok(Node { ready, cluster, ingest, closing, doors, peers, drain_timeout: settings.drain_timeout.0, node_file, _lock: lock })
+        let startup_info = StartupInfo { http, url, needs_token, shards, is_new, free_bytes, startup_time: started.elapsed() };
+        Ok(Node {
+            startup_info,
+            cluster,
+            ingest,
+            shutdown_tx,
+            accept_loop,
+            peers,
+            drain_timeout: settings.drain_timeout.0,
+            node_file,
+            _lock: lock,
+        })
     }
 
-    /// How it became ready.
-    pub fn ready(&self) -> &Ready {
-        &self.ready
+    /// Returns the information collected at startup.
+    pub fn startup_info(&self) -> &StartupInfo {
+        &self.startup_info
     }
 
-    /// Returns, with the reason, when the node can no longer keep what it is given; pends for ever otherwise.
-    pub async fn failed(&self) -> String {
-        self.cluster.stopped().await
+    /// Completes with the reason if the node can no longer store writes durably. Never completes
+    /// otherwise.
+    pub async fn wait_for_failure(&self) -> String {
+        self.cluster.wait_for_fatal_error().await
     }
 
-    /// Answers what is under way and stops, within the drain timeout and little more. Everything acknowledged is on disk already:
-    /// nothing is lost by stopping early.
+    /// Shuts down gracefully, taking little more than the drain timeout. Acknowledged writes are
+    /// already durable, so a timeout loses no data.
     pub async fn stop(self) {
-        let drain_timeout = self.drain_timeout.min(LONGEST_DRAIN);
-        let end = tokio::time::Instant::now() + drain_timeout;
-        // While it still answers: whoever asks meanwhile is sent on by it.
-        if tokio::time::timeout(HAND_OVER.min(drain_timeout / 2), self.cluster.hand_over()).await.is_err() {
-            tracing::warn!("not every shard found another leader in time: they elect one");
+        let drain_timeout = self.drain_timeout.min(MAX_DRAIN_TIMEOUT);
+        let deadline = tokio::time::Instant::now() + drain_timeout;
+        // Transfer leadership while still serving, so that requests can be forwarded to the new
+        // leaders.
+        if tokio::time::timeout(TRANSFER_TIMEOUT.min(drain_timeout / 2), self.cluster.transfer_leadership()).await.is_err() {
+            tracing::warn!("leadership transfer timed out; remaining shards will hold an election");
         }
         self.ingest.drain();
-        let _ = self.closing.send(Some(end));
-        if let Err(error) = self.doors.await {
-            tracing::error!(%error, "the accept loop ended badly");
+        let _ = self.shutdown_tx.send(Some(deadline));
+        if let Err(error) = self.accept_loop.await {
+            tracing::error!(%error, "accept loop failed");
         }
-        let end_of_queries = end - LEFT_BY_QUERIES.min(drain_timeout / 3);
+        let query_deadline = deadline - CLOSE_RESERVE.min(drain_timeout / 3);
         if let Some(peers) = &self.peers
-            && tokio::time::timeout_at(end_of_queries, peers.queries_are_over()).await.is_err()
+            && tokio::time::timeout_at(query_deadline, peers.wait_for_queries()).await.is_err()
         {
-            tracing::warn!("some queries of other nodes were not over in time: they begin anew, or end with an error");
+            tracing::warn!("timed out waiting for peer queries; they will be retried or fail");
         }
-        // Whatever requests are left: the log is left as it should be.
-        let end = end.max(tokio::time::Instant::now() + CLOSE_TIMEOUT);
-        if tokio::time::timeout_at(end, self.cluster.shutdown()).await.is_err() {
-            tracing::warn!("not all of the node could be closed in time: the next start reads the log again");
-            // Its threads may write files for long, and dropping it waits for them: they end with the process, and the lock with them.
+        // Close the WALs cleanly even if some requests are still running.
+        let deadline = deadline.max(tokio::time::Instant::now() + MIN_CLOSE_TIME);
+        if tokio::time::timeout_at(deadline, self.cluster.shutdown()).await.is_err() {
+            tracing::warn!("shutdown timed out; the WAL will be replayed on the next start");
+            // Dropping the cluster would wait for threads that may keep writing files for a long
+            // time. Leak it and the lock, so that both end with the process.
             std::mem::forget((self.cluster, self._lock));
-            // node.json stays, as after a kill: the disk may hang.
+            // Leave `node.json` behind, as after a kill, because the disk may be hung.
             return;
         }
         drop(self.peers);
         if let Err(error) = std::fs::remove_file(&self.node_file) {
-            tracing::warn!(%error, "could not remove node.json");
+            tracing::warn!(%error, "failed to remove node.json");
         }
     }
 
-    /// Leaves without a word: after a failed sync nothing may be written any more. For a process that ends right away.
+    /// Stops serving without any cleanup, because nothing may be written after a failed fsync. The
+    /// process must exit immediately afterwards.
     pub fn abandon(self) {
-        self.doors.abort();
-        // Its end would wait for flushes, and they for a disk that hangs.
+        self.accept_loop.abort();
+        // Dropping the node would wait for flushes, which may be blocked on a hung disk.
         std::mem::forget(self);
     }
 }
 
-/// Takes what another process has, if that is ending: whoever restarts a node at once need not wait for the old one's end.
-async fn once_left<T, E>(is_taken: impl Fn(&E) -> bool, take: impl Fn() -> Result<T, E>) -> Result<T, E> {
+/// Retries `acquire` briefly while another process holds the resource, so that a node can be
+/// restarted while its predecessor is still exiting.
+async fn retry_while_in_use<T, E>(is_in_use: impl Fn(&E) -> bool, acquire: impl Fn() -> Result<T, E>) -> Result<T, E> {
     let started = Instant::now();
     loop {
-        match take() {
-            Err(error) if is_taken(&error) && started.elapsed() < LEAVING_TIMEOUT => tokio::time::sleep(LOOK_AGAIN).await,
-            done => return done,
+        match acquire() {
+            Err(error) if is_in_use(&error) && started.elapsed() < RESOURCE_RELEASE_TIMEOUT => tokio::time::sleep(POLL_INTERVAL).await,
+            result => return result,
         }
     }
 }
 
-fn cluster_options(settings: &Settings, disk: Arc<dyn Disk>, clock: Clock) -> ClusterOptions {
+fn cluster_options(settings: &Settings, disk: Arc<dyn FileSystem>, clock: Clock) -> ClusterOptions {
     ClusterOptions {
         node: settings.node_id.clone(),
         data_dir: settings.data_dir.clone(),
-        disk,
+        fs: disk,
         shards: settings.shards,
         clock,
         seed: seed(),
         flush_bytes: settings.flush_bytes.0 as usize,
         memtable_bytes: settings.memtable_bytes.0,
-        last_rows_bytes: settings.last_rows_bytes.0 as usize,
+        last_cache_bytes: settings.last_rows_bytes.0 as usize,
         max_waiting_bytes: settings.max_waiting_bytes.0 as usize,
         peers: None,
     }
 }
 
-/// The time of day; the only place where a node reads it.
-#[expect(clippy::disallowed_methods, reason = "the clock's one place")]
+/// Returns the wall-clock time. This is the only place where a node reads it.
+#[expect(clippy::disallowed_methods, reason = "the node's only source of wall-clock time")]
 fn now() -> Timestamp {
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     Timestamp(i64::try_from(since.as_nanos()).unwrap_or(i64::MAX))
 }
 
-/// Where the randomness of a node begins.
-#[expect(clippy::disallowed_methods, reason = "chance's one place")]
+/// Returns a random seed for the node's random number generators.
+#[expect(clippy::disallowed_methods, reason = "the node's only source of random seeds")]
 fn seed() -> u64 {
     rand::random()
 }

@@ -1,13 +1,16 @@
-//! The routes under `/cluster/v1`; the listener lets in admins of all databases only.
+//! Cluster administration endpoints under `/cluster/v1`. The listener requires an admin token for
+//! all databases.
 //!
 //! ```text
 //! GET  status
 //! POST move       {"shard": 3, "to": "storage-2", "from": "storage-1"?}
 //! POST drain      {"node": "storage-3", "stop": false}
 //! POST hand_over  {"timeout_ms": 60000}
-//! POST split      {"shard": 3, "at": "9223372036854775808"?}    the first hash of the new shard, as a text or a number
-//! POST recover    {"shard": 3, "accept_loss": true}             or {"metadata": true, "accept_loss": true}
+//! POST split      {"shard": 3, "at": "9223372036854775808"?}
+//! POST recover    {"shard": 3, "accept_loss": true} or {"metadata": true, "accept_loss": true}
 //! ```
+//!
+//! `at` is the first routing hash of the new shard, as a string or a number.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,83 +28,84 @@ use model::{NodeId, ShardId};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use super::{NodeStatus, ShardStatus, Status};
-use crate::listen::{refusal, status_of};
+use super::{ClusterStatus, NodeStatus, ShardStatus};
+use crate::listen::{error_response, status_for_kind};
 
-/// Bytes of a body.
+/// Maximum size of a request body.
 const MAX_BODY_BYTES: usize = 64 << 10;
-/// How long handing over may take at most.
-const LONGEST_HAND_OVER: Duration = Duration::from_secs(600);
+/// Upper limit on the timeout of a leadership transfer.
+const MAX_TRANSFER_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The routes; `http` is where this node is reached, which no cluster knows of a node that is alone.
+/// Builds the router. `http` is this node's advertised address, which the metadata of a standalone
+/// node does not contain.
 pub fn router(cluster: Arc<Cluster>, http: String) -> Router {
     Router::new()
         .route("/cluster/v1/status", get(move |cluster| status(cluster, http)))
         .route("/cluster/v1/move", post(move_shard))
         .route("/cluster/v1/drain", post(drain))
-        .route("/cluster/v1/hand_over", post(hand_over))
+        .route("/cluster/v1/hand_over", post(transfer_leadership))
         .route("/cluster/v1/split", post(split))
         .route("/cluster/v1/recover", post(recover))
         .with_state(cluster)
 }
 
-/// What was asked cannot be done, and the answer to it.
-struct Refused(StatusCode, String);
+/// Status code and message of a failed admin request.
+struct AdminError(StatusCode, String);
 
-impl From<cluster::Error> for Refused {
-    fn from(error: cluster::Error) -> Refused {
-        Refused(status_of(error.kind()), error.to_string())
+impl From<cluster::Error> for AdminError {
+    fn from(error: cluster::Error) -> AdminError {
+        AdminError(status_for_kind(error.kind()), error.to_string())
     }
 }
 
-impl Refused {
-    fn wrong(why: String) -> Refused {
-        Refused(StatusCode::BAD_REQUEST, why)
+impl AdminError {
+    fn bad_request(reason: String) -> AdminError {
+        AdminError(StatusCode::BAD_REQUEST, reason)
     }
 
-    fn answer(self, id: RequestId) -> Response {
-        refusal(self.0, &self.1, id)
+    fn into_response_with_id(self, id: RequestId) -> Response {
+        error_response(self.0, &self.1, id)
     }
 }
 
-/// How long whoever asks how the cluster is waits for the metadata group's word.
-const DECIDES_WITHIN: Duration = Duration::from_secs(3);
+/// Timeout for the metadata group requests made by the status endpoint.
+const METADATA_TIMEOUT: Duration = Duration::from_secs(3);
 
 async fn status(State(cluster): State<Arc<Cluster>>, http: String) -> Response {
-    let mut status = status_of_cluster(&cluster).await;
-    if let [alone] = &mut status.nodes[..]
-        && alone.http.is_empty()
+    let mut status = collect_status(&cluster).await;
+    if let [standalone] = &mut status.nodes[..]
+        && standalone.http.is_empty()
     {
-        alone.http = http;
+        standalone.http = http;
     }
     Json(status).into_response()
 }
 
-async fn status_of_cluster(cluster: &Cluster) -> Status {
+async fn collect_status(cluster: &Cluster) -> ClusterStatus {
     let infos = cluster.nodes();
     let names: BTreeMap<NodeId, &str> = infos.iter().map(|info| (info.id, info.name.as_str())).collect();
-    let answers = join_all(infos.iter().map(|info| async { info.state != NodeState::Gone && cluster.is_alive(info.id).await }));
-    let decides = tokio::time::timeout(DECIDES_WITHIN, cluster.refresh());
-    let voters = tokio::time::timeout(DECIDES_WITHIN, cluster.metadata_voters());
-    let (answers, (shards, _), decides, voters) = tokio::join!(answers, cluster.figures(), decides, voters);
-    let name_of = |node: &NodeId| names.get(node).map_or_else(|| node.to_string(), |name| (*name).to_owned());
-    let metadata_voters = voters.ok().and_then(Result::ok).map(|voters| voters.iter().map(name_of).collect());
-    let undecided = match decides {
+    let responsive = join_all(infos.iter().map(|info| async { info.state != NodeState::Gone && cluster.is_alive(info.id).await }));
+    let refreshed = tokio::time::timeout(METADATA_TIMEOUT, cluster.refresh());
+    let voters = tokio::time::timeout(METADATA_TIMEOUT, cluster.metadata_voters());
+    let (responsive, (shards, _), refreshed, voters) = tokio::join!(responsive, cluster.cluster_shard_stats(), refreshed, voters);
+    let node_name = |node: &NodeId| names.get(node).map_or_else(|| node.to_string(), |name| (*name).to_owned());
+    let metadata_voters = voters.ok().and_then(Result::ok).map(|voters| voters.iter().map(node_name).collect());
+    let metadata_error = match refreshed {
         Ok(Ok(())) => None,
         Ok(Err(error)) => Some(error.to_string()),
-        Err(_) => Some("the metadata group has no leader that a majority of it hears".to_owned()),
+        Err(_) => Some("the metadata group has no leader with a quorum".to_owned()),
     };
     let mut nodes: Vec<NodeStatus> = infos
         .iter()
-        .zip(answers)
-        .map(|(info, answers)| NodeStatus {
+        .zip(responsive)
+        .map(|(info, responsive)| NodeStatus {
             name: info.name.clone(),
             id: format!("{:016x}", info.id.0),
             roles: info.roles.to_string(),
             http: info.http.clone(),
             rpc: info.rpc.clone(),
             state: info.state.to_string(),
-            answers,
+            is_responsive: responsive,
             incarnation: info.incarnation,
             version: info.version.clone(),
         })
@@ -111,9 +115,9 @@ async fn status_of_cluster(cluster: &Cluster) -> Status {
         .into_iter()
         .map(|s| ShardStatus {
             shard: s.shard.0,
-            placed: cluster.replicas(s.shard).iter().map(name_of).collect(),
+            placement: cluster.replicas(s.shard).iter().map(node_name).collect(),
             leader: s.leader,
-            silent_leader: None,
+            unresponsive_leader: None,
             replicas: s.replicas,
             term: s.term.0,
             applied: s.applied.map(|index| index.0),
@@ -123,19 +127,19 @@ async fn status_of_cluster(cluster: &Cluster) -> Status {
             stalled: s.stalled,
         })
         .collect();
-    let mut status = Status { cluster: format!("{:032x}", cluster.cluster_id()), nodes, shards, metadata_voters, undecided };
-    status.unseat_silent_leaders();
+    let mut status = ClusterStatus { cluster: format!("{:032x}", cluster.cluster_id()), nodes, shards, metadata_voters, metadata_error };
+    status.clear_unresponsive_leaders();
     status
 }
 
-async fn read<T: DeserializeOwned>(request: Request) -> Result<T, Refused> {
-    let body = axum::body::to_bytes(request.into_body(), MAX_BODY_BYTES).await.map_err(|e| Refused::wrong(e.to_string()))?;
-    serde_json::from_slice(&body).map_err(|e| Refused::wrong(format!("the body is not what is expected here: {e}")))
+async fn read_json<T: DeserializeOwned>(request: Request) -> Result<T, AdminError> {
+    let body = axum::body::to_bytes(request.into_body(), MAX_BODY_BYTES).await.map_err(|e| AdminError::bad_request(e.to_string()))?;
+    serde_json::from_slice(&body).map_err(|e| AdminError::bad_request(format!("invalid request body: {e}")))
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Move {
+struct MoveRequest {
     shard: u32,
     to: String,
     #[serde(default)]
@@ -143,117 +147,125 @@ struct Move {
 }
 
 async fn move_shard(State(cluster): State<Arc<Cluster>>, Extension(id): Extension<RequestId>, request: Request) -> Response {
-    let moved = async {
-        let asked: Move = read(request).await?;
-        let status = status_of_cluster(&cluster).await;
-        let placed = status.moved(asked.shard, &asked.to, asked.from.as_deref()).map_err(Refused::wrong)?;
-        let shard = ShardId(asked.shard);
-        let ids = placed.iter().map(|name| node_named(&cluster, name)).collect::<Result<Vec<_>, _>>()?;
-        cluster.place(shard, cluster.replicas(shard), ids).await?;
-        Ok::<_, Refused>(serde_json::json!({"placed": placed, "leads_already": status.leads_for_good(&asked.to, asked.shard)}))
+    let operation = async {
+        let params: MoveRequest = read_json(request).await?;
+        let status = collect_status(&cluster).await;
+        let placement = status.plan_move(params.shard, &params.to, params.from.as_deref()).map_err(AdminError::bad_request)?;
+        let shard = ShardId(params.shard);
+        let ids = placement.iter().map(|name| find_node_id(&cluster, name)).collect::<Result<Vec<_>, _>>()?;
+        cluster.set_placement(shard, cluster.replicas(shard), ids).await?;
+        Ok::<_, AdminError>(serde_json::json!({"placed": placement, "leads_already": status.is_stable_leader(&params.to, params.shard)}))
     };
-    match moved.await {
-        Ok(answer) => (StatusCode::ACCEPTED, Json(answer)).into_response(),
-        Err(refused) => refused.answer(id),
+    match operation.await {
+        Ok(body) => (StatusCode::ACCEPTED, Json(body)).into_response(),
+        Err(error) => error.into_response_with_id(id),
     }
 }
 
-fn node_named(cluster: &Cluster, name: &str) -> Result<NodeId, Refused> {
-    let found = cluster.nodes().into_iter().find(|info| info.name == name && info.state != NodeState::Gone);
-    found.map(|info| info.id).ok_or_else(|| Refused::wrong(format!("there is no node '{name}'")))
+fn find_node_id(cluster: &Cluster, name: &str) -> Result<NodeId, AdminError> {
+    let node = cluster.nodes().into_iter().find(|info| info.name == name && info.state != NodeState::Gone);
+    node.map(|info| info.id).ok_or_else(|| AdminError::bad_request(format!("node '{name}' not found")))
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Drain {
+struct DrainRequest {
     node: String,
     #[serde(default)]
     stop: bool,
 }
 
 async fn drain(State(cluster): State<Arc<Cluster>>, Extension(id): Extension<RequestId>, request: Request) -> Response {
-    let drained = async {
-        let asked: Drain = read(request).await?;
-        if asked.stop {
-            return Ok(cluster.set_node_state(node_named(&cluster, &asked.node)?, NodeState::Active).await?);
+    let operation = async {
+        let params: DrainRequest = read_json(request).await?;
+        if params.stop {
+            return Ok(cluster.set_node_state(find_node_id(&cluster, &params.node)?, NodeState::Active).await?);
         }
         loop {
-            let beside = cluster.draining();
-            status_of_cluster(&cluster).await.may_drain(&asked.node).map_err(Refused::wrong)?;
-            let drained = cluster.drain(node_named(&cluster, &asked.node)?, beside.clone()).await;
-            // Where another was quicker, it is counted again without that one.
-            let is_outdated = matches!(drained, Err(cluster::Error::Outdated { .. }));
-            if !is_outdated || cluster.refresh().await.is_err() || cluster.draining().iter().all(|node| beside.contains(node)) {
-                return drained.map_err(Refused::from);
+            let already_draining = cluster.draining_nodes();
+            collect_status(&cluster).await.check_can_drain(&params.node).map_err(AdminError::bad_request)?;
+            let result = cluster.drain_node(find_node_id(&cluster, &params.node)?, already_draining.clone()).await;
+            // If a concurrent drain was committed first, repeat the capacity check without that
+            // node.
+            let is_outdated = matches!(result, Err(cluster::Error::PreconditionFailed { .. }));
+            if !is_outdated
+                || cluster.refresh().await.is_err()
+                || cluster.draining_nodes().iter().all(|node| already_draining.contains(node))
+            {
+                return result.map_err(AdminError::from);
             }
         }
     };
-    match drained.await {
+    match operation.await {
         Ok(()) => StatusCode::ACCEPTED.into_response(),
-        Err(refused) => refused.answer(id),
+        Err(error) => error.into_response_with_id(id),
     }
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct SplitShard {
+struct SplitRequest {
     shard: u32,
     #[serde(default)]
-    at: Option<Hash>,
+    at: Option<RoutingHashParam>,
 }
 
-/// A routing hash: more than a number in JSON can hold everywhere, so also as text.
+/// Routing hash. Strings are accepted because many JSON implementations cannot represent all 64-bit
+/// integers.
 #[derive(Deserialize)]
 #[serde(untagged)]
-enum Hash {
+enum RoutingHashParam {
     Number(u64),
     Text(String),
 }
 
 async fn split(State(cluster): State<Arc<Cluster>>, Extension(id): Extension<RequestId>, request: Request) -> Response {
     let split = async {
-        let asked: SplitShard = read(request).await?;
-        let at = match asked.at {
+        let params: SplitRequest = read_json(request).await?;
+        let at = match params.at {
             None => None,
-            Some(Hash::Number(at)) => Some(at),
-            Some(Hash::Text(at)) => Some(at.parse().map_err(|_| Refused::wrong(format!("\"{at}\" is no routing hash")))?),
+            Some(RoutingHashParam::Number(at)) => Some(at),
+            Some(RoutingHashParam::Text(at)) => Some(
+                at.parse()
+                    .map_err(|_| AdminError::bad_request(format!("invalid routing hash \"{at}\"; expected an unsigned 64-bit integer")))?,
+            ),
         };
-        Ok::<_, Refused>(cluster.split(ShardId(asked.shard), at).await?)
+        Ok::<_, AdminError>(cluster.split_shard(ShardId(params.shard), at).await?)
     };
     match split.await {
         Ok(child) => (StatusCode::ACCEPTED, Json(serde_json::json!({"new_shard": child.0}))).into_response(),
-        Err(refused) => refused.answer(id),
+        Err(error) => error.into_response_with_id(id),
     }
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct HandOver {
+struct TransferLeadershipRequest {
     timeout_ms: u64,
 }
 
-async fn hand_over(State(cluster): State<Arc<Cluster>>, Extension(id): Extension<RequestId>, request: Request) -> Response {
-    let asked: HandOver = match read(request).await {
-        Ok(asked) => asked,
-        Err(refused) => return refused.answer(id),
+async fn transfer_leadership(State(cluster): State<Arc<Cluster>>, Extension(id): Extension<RequestId>, request: Request) -> Response {
+    let params: TransferLeadershipRequest = match read_json(request).await {
+        Ok(params) => params,
+        Err(error) => return error.into_response_with_id(id),
     };
-    let within = Duration::from_millis(asked.timeout_ms).min(LONGEST_HAND_OVER);
-    let in_time = tokio::time::timeout(within, cluster.hand_over()).await.is_ok();
-    let left = cluster.leads();
-    if left.is_empty() {
+    let timeout = Duration::from_millis(params.timeout_ms).min(MAX_TRANSFER_TIMEOUT);
+    let in_time = tokio::time::timeout(timeout, cluster.transfer_leadership()).await.is_ok();
+    let still_leading = cluster.led_groups();
+    if still_leading.is_empty() {
         return StatusCode::NO_CONTENT.into_response();
     }
-    let why = if in_time { "no other node could take it over" } else { "no other node has taken it over in time" };
-    let why = format!(
-        "this node still leads {}: {why}. Where others have replicas that answer, ask again; else it is out of reach while this node is stopped",
-        left.join(", ")
+    let reason = if in_time { "no other node could take over" } else { "no other node took over in time" };
+    let message = format!(
+        "leadership transfer incomplete: this node still leads {}: {reason}. Retry if other replicas are responsive; otherwise the data is unavailable while this node is stopped",
+        still_leading.join(", ")
     );
-    refusal(StatusCode::SERVICE_UNAVAILABLE, &why, id)
+    error_response(StatusCode::SERVICE_UNAVAILABLE, &message, id)
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Recover {
+struct RecoverRequest {
     #[serde(default)]
     shard: Option<u32>,
     #[serde(default)]
@@ -263,18 +275,18 @@ struct Recover {
 
 async fn recover(State(cluster): State<Arc<Cluster>>, Extension(id): Extension<RequestId>, request: Request) -> Response {
     let recovered = async {
-        let asked: Recover = read(request).await?;
-        if !asked.accept_loss {
-            return Err(Refused::wrong("rows may be lost by this: it is done with \"accept_loss\": true only".to_owned()));
+        let params: RecoverRequest = read_json(request).await?;
+        if !params.accept_loss {
+            return Err(AdminError::bad_request("recovery may lose data; confirm with \"accept_loss\": true".to_owned()));
         }
-        match (asked.shard, asked.metadata) {
-            (Some(shard), false) => Ok(Json(cluster.recover(ShardId(shard)).await?).into_response()),
+        match (params.shard, params.metadata) {
+            (Some(shard), false) => Ok(Json(cluster.recover_shard(ShardId(shard)).await?).into_response()),
             (None, true) => Ok(Json(cluster.recover_metadata().await?).into_response()),
-            _ => Err(Refused::wrong("either a \"shard\" is recovered, or the \"metadata\"".to_owned())),
+            _ => Err(AdminError::bad_request("specify exactly one of \"shard\" and \"metadata\"".to_owned())),
         }
     };
     match recovered.await {
         Ok(recovered) => recovered,
-        Err(refused) => refused.answer(id),
+        Err(error) => error.into_response_with_id(id),
     }
 }

@@ -1,9 +1,11 @@
-//! `/api/v3/configure/token`: makes, lists and revokes access tokens. The listener lets in admins of all databases only.
+//! `/api/v3/configure/token`: creates, lists and revokes access tokens. The listener requires an
+//! admin token for all databases.
 //!
 //! ```text
-//! POST   {"name": "gate", "permissions": ["write"], "database": "home"}   201, the same with "token": the secret, once
-//! GET                                                                     200, all of them, without secrets
-//! DELETE ?name=gate                                                       204
+//! POST   {"name": "gateway", "permissions": ["write"], "database": "home"}
+//!                        201, the same object with the secret in "token" (returned only once)
+//! GET                    200, all tokens, without secrets
+//! DELETE ?name=gateway   204
 //! ```
 
 use std::sync::Arc;
@@ -16,51 +18,53 @@ use axum::{Json, Router};
 use cluster::{Access, Clock, Cluster, Permission, Token, TokenHash, tokens};
 use http::StatusCode;
 use ingest::RequestId;
-use model::schema::check_database_name;
+use model::schema::validate_database_name;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::Outside;
-use crate::listen::{Refusal, refusal, status_of};
+use super::LocalToken;
+use crate::listen::{RequestRejection, error_response, status_for_kind};
 
-/// Bytes of a body.
+/// Maximum size of a request body.
 const MAX_BODY_BYTES: usize = 64 << 10;
 
-struct Desk {
+struct TokenApi {
     cluster: Arc<Cluster>,
     clock: Clock,
-    /// The admins that this node was given from outside.
-    outside: Vec<Outside>,
+    /// Admin tokens that are valid only on this node.
+    local_tokens: Vec<LocalToken>,
 }
 
-impl Desk {
-    /// Refuses whoever may not make and revoke tokens any more. The listener has let them in by what this node knew then, and before the
-    /// body came: a token that is revoked since must not leave another behind.
-    async fn check_anew(&self, access: &Access, id: RequestId) -> Result<(), Response> {
-        self.cluster.refresh().await.map_err(|error| failed(&error, id))?;
-        let refused = match access {
-            Access::Everything if self.cluster.has_tokens() => Refusal::NoToken,
-            Access::Token(token) if !self.is_admin(&token.hash) => Refusal::UnknownToken,
+impl TokenApi {
+    /// Checks against up-to-date metadata that the caller may still manage tokens.
+    ///
+    /// The listener authenticated the request with possibly stale metadata, before the body
+    /// arrived. A token that has been revoked since must not be able to create another one.
+    async fn reauthorize(&self, access: &Access, id: RequestId) -> Result<(), Response> {
+        self.cluster.refresh().await.map_err(|error| token_error_response(&error, id))?;
+        let rejection = match access {
+            Access::Everything if self.cluster.has_tokens() => RequestRejection::MissingToken,
+            Access::Token(token) if !self.is_admin(&token.hash) => RequestRejection::UnknownToken,
             _ => return Ok(()),
         };
-        Err(refusal(StatusCode::UNAUTHORIZED, &refused.to_string(), id))
+        Err(error_response(StatusCode::UNAUTHORIZED, &rejection.to_string(), id))
     }
 
     fn is_admin(&self, hash: &TokenHash) -> bool {
-        let outside = tokens::find(self.outside.iter().filter_map(Outside::good), hash).cloned();
-        outside.or_else(|| self.cluster.authorize(hash)).is_some_and(|token| token.is_admin_of_all())
+        let local_token = tokens::find(self.local_tokens.iter().filter_map(LocalToken::if_uncommitted), hash).cloned();
+        local_token.or_else(|| self.cluster.authorize(hash)).is_some_and(|token| token.is_admin_of_all())
     }
 }
 
-/// The route; `outside` are the admin tokens that this node was given from outside.
-pub fn router(cluster: Arc<Cluster>, clock: Clock, outside: Vec<Outside>) -> Router {
-    let desk = Arc::new(Desk { cluster, clock, outside });
-    Router::new().route("/api/v3/configure/token", get(list).post(create).delete(revoke)).with_state(desk)
+/// Builds the router. `local_tokens` are the admin tokens that are valid only on this node.
+pub fn router(cluster: Arc<Cluster>, clock: Clock, local_tokens: Vec<LocalToken>) -> Router {
+    let api = Arc::new(TokenApi { cluster, clock, local_tokens });
+    Router::new().route("/api/v3/configure/token", get(list).post(create).delete(revoke)).with_state(api)
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct New {
+struct CreateTokenRequest {
     name: String,
     permissions: Vec<Permission>,
     #[serde(default)]
@@ -68,95 +72,100 @@ struct New {
 }
 
 #[derive(Deserialize)]
-struct Named {
+struct RevokeTokenParams {
     name: String,
 }
 
-async fn list(State(desk): State<Arc<Desk>>) -> Response {
-    let tokens: Vec<Value> = desk.cluster.tokens().iter().map(|token| shown(token)).collect();
+async fn list(State(api): State<Arc<TokenApi>>) -> Response {
+    let tokens: Vec<Value> = api.cluster.tokens().iter().map(|token| token_to_json(token)).collect();
     Json(tokens).into_response()
 }
 
 async fn create(
-    State(desk): State<Arc<Desk>>,
+    State(api): State<Arc<TokenApi>>,
     Extension(access): Extension<Access>,
     Extension(id): Extension<RequestId>,
     request: Request,
 ) -> Response {
-    let bad = |why: String| refusal(StatusCode::BAD_REQUEST, &why, id);
+    let bad_request = |message: String| error_response(StatusCode::BAD_REQUEST, &message, id);
     let body = match axum::body::to_bytes(request.into_body(), MAX_BODY_BYTES).await {
         Ok(body) => body,
-        Err(error) => return bad(format!("the body could not be read: {error}")),
+        Err(error) => return bad_request(format!("could not read the request body: {error}")),
     };
-    let new: New = match serde_json::from_slice(&body) {
-        Ok(new) => new,
-        Err(error) => return bad(format!("expected {{\"name\", \"permissions\": [\"read\"|\"write\"|\"admin\"], \"database\"}}: {error}")),
+    let params: CreateTokenRequest = match serde_json::from_slice(&body) {
+        Ok(params) => params,
+        Err(error) => {
+            return bad_request(format!(
+                "invalid request body: expected {{\"name\", \"permissions\": [\"read\"|\"write\"|\"admin\"], \"database\"}}: {error}"
+            ));
+        }
     };
-    let mut permissions = new.permissions;
+    let mut permissions = params.permissions;
     permissions.sort();
     permissions.dedup();
     if permissions.is_empty() {
-        return bad("a token without permissions is good for nothing: read, write or admin".to_owned());
+        return bad_request("a token needs at least one permission: read, write or admin".to_owned());
     }
-    if let Some(Err(error)) = new.database.as_deref().map(check_database_name) {
-        return bad(error.to_string());
+    if let Some(Err(error)) = params.database.as_deref().map(validate_database_name) {
+        return bad_request(error.to_string());
     }
-    if let Err(refused) = desk.check_anew(&access, id).await {
-        return refused;
+    if let Err(rejection) = api.reauthorize(&access, id).await {
+        return rejection;
     }
-    let secret = super::draw();
+    let secret = super::generate_secret();
     let token = Token {
-        name: new.name.into(),
-        hash: TokenHash::of(&secret),
+        name: params.name.into(),
+        hash: TokenHash::from_secret(&secret),
         permissions,
-        database: new.database.map(Into::into),
-        created: (desk.clock)(),
+        database: params.database.map(Into::into),
+        created: (api.clock)(),
     };
-    // From the first token on everybody needs one: somebody must be able to make more.
-    if !token.is_admin_of_all() && desk.outside.is_empty() && !desk.cluster.tokens().iter().any(|t| t.is_admin_of_all()) {
-        return failed(&cluster::Error::NoAdminLeft, id);
+    // The first token enables authentication, so an admin token must exist to create further ones.
+    if !token.is_admin_of_all() && api.local_tokens.is_empty() && !api.cluster.tokens().iter().any(|t| t.is_admin_of_all()) {
+        return token_error_response(&cluster::Error::LastAdminToken, id);
     }
-    let mut answer = shown(&token);
-    answer["token"] = secret.into();
-    match desk.cluster.create_token(token).await {
-        Ok(()) => (StatusCode::CREATED, Json(answer)).into_response(),
-        Err(error) => failed(&error, id),
+    let mut response_body = token_to_json(&token);
+    response_body["token"] = secret.into();
+    match api.cluster.create_token(token).await {
+        Ok(()) => (StatusCode::CREATED, Json(response_body)).into_response(),
+        Err(error) => token_error_response(&error, id),
     }
 }
 
 async fn revoke(
-    State(desk): State<Arc<Desk>>,
-    named: Result<Query<Named>, QueryRejection>,
+    State(api): State<Arc<TokenApi>>,
+    params: Result<Query<RevokeTokenParams>, QueryRejection>,
     Extension(access): Extension<Access>,
     Extension(id): Extension<RequestId>,
 ) -> Response {
-    let Ok(Query(named)) = named else {
-        return refusal(StatusCode::BAD_REQUEST, "name the token to revoke, once: ?name=…", id);
+    let Ok(Query(params)) = params else {
+        return error_response(StatusCode::BAD_REQUEST, "specify the token to revoke exactly once: ?name=…", id);
     };
-    if let Err(refused) = desk.check_anew(&access, id).await {
-        return refused;
+    if let Err(rejection) = api.reauthorize(&access, id).await {
+        return rejection;
     }
-    match desk.cluster.revoke_token(&named.name).await {
+    match api.cluster.revoke_token(&params.name).await {
         Ok(()) => StatusCode::NO_CONTENT.into_response(),
-        Err(error) => failed(&error, id),
+        Err(error) => token_error_response(&error, id),
     }
 }
 
-fn failed(error: &cluster::Error, id: RequestId) -> Response {
+fn token_error_response(error: &cluster::Error, id: RequestId) -> Response {
     let status = match error {
-        cluster::Error::NoToken { .. } => StatusCode::NOT_FOUND,
-        cluster::Error::TokenExists { .. } | cluster::Error::NoAdminLeft => StatusCode::CONFLICT,
-        other => status_of(other.kind()),
+        cluster::Error::TokenNotFound { .. } => StatusCode::NOT_FOUND,
+        cluster::Error::TokenExists { .. } | cluster::Error::LastAdminToken => StatusCode::CONFLICT,
+        other => status_for_kind(other.kind()),
     };
-    refusal(status, &error.to_string(), id)
+    error_response(status, &error.to_string(), id)
 }
 
-/// A token without its hash, which would be no secret but nobody's business either.
-fn shown(token: &Token) -> Value {
+/// Serializes a token for the API. The hash is not secret, but is omitted because clients have no
+/// use for it.
+fn token_to_json(token: &Token) -> Value {
     json!({
         "name": token.name,
         "permissions": token.permissions,
         "database": token.database,
-        "created": super::created(token),
+        "created": super::format_created_at(token),
     })
 }

@@ -1,10 +1,11 @@
-//! Access tokens at a node: how a new one is drawn, which ones it is given from outside, and how to get in again.
+//! Node-level token handling: secret generation, the configured admin token, and offline reset.
 //!
-//! An admin token given by `ALLUVIUM_ADMIN_TOKEN` or `--admin-token-file` is good at this node for as long as it runs with
-//! it, and is kept nowhere. `alluvium token reset` leaves a file in a stopped node's data directory; the next start
-//! hands the token in it to the cluster and then removes the file.
+//! An admin token from `ALLUVIUM_ADMIN_TOKEN` or `--admin-token-file` is valid only on this node,
+//! for as long as it runs with that setting, and is never stored. `alluvium token reset` writes a
+//! file to a stopped node's data directory. On the next start the node commits that token to the
+//! cluster and deletes the file.
 //!
-//! `DIR/reset-token` = one JSON object, `cluster::Token`: a name and a hash, never a secret.
+//! `DIR/reset-token` contains one `cluster::Token` as JSON: a name and a hash, never the secret.
 
 pub mod http;
 
@@ -20,212 +21,223 @@ use model::{ErrorKind, Timestamp};
 use rand::TryRngCore;
 use rand::rngs::OsRng;
 
-use crate::config::{Loaded, Origin};
+use crate::config::{LoadedConfig, SettingSource};
 
-/// What the token given from outside is called in messages and `system.queries`.
-const OUTSIDE: &str = "ALLUVIUM_ADMIN_TOKEN";
-/// Letters of a secret that people bring: fewer can be guessed, which is said and left to them.
-const SAFE_LETTERS: usize = 16;
-/// The file that `token reset` leaves.
+/// Name of the configured admin token in messages and in `system.queries`.
+const CONFIGURED_TOKEN_NAME: &str = "ALLUVIUM_ADMIN_TOKEN";
+/// Recommended minimum length of a user-supplied secret. Shorter ones are accepted with a warning.
+const RECOMMENDED_SECRET_LEN: usize = 16;
+/// Name of the file written by `alluvium token reset`.
 const RESET_FILE: &str = "reset-token";
-/// While the cluster cannot decide, a reset token is handed over again after so long.
-const HAND_OVER_AGAIN: Duration = Duration::from_secs(1);
+/// Delay between attempts to commit a reset token while the metadata group is unavailable.
+const COMMIT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Why a token from outside cannot be used.
+/// Error loading the configured admin token, or reading or writing a reset token.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The file cannot be read or written.
-    #[error("could not {doing} {}: {source}", path.display())]
+    /// A token file could not be read or written.
+    #[error("could not {operation} {}: {source}", path.display())]
     File {
-        /// What was tried.
-        doing: &'static str,
-        /// The file.
+        /// Operation that failed.
+        operation: &'static str,
+        /// Path of the file.
         path: PathBuf,
-        /// The system's reason.
+        /// Underlying error.
         source: io::Error,
     },
-    /// A file without a token.
-    #[error("the admin token of {from} is empty: 'openssl rand -hex 32' makes a good one")]
+    /// The token is empty.
+    #[error("invalid admin token in {from}: it is empty; generate one with 'openssl rand -hex 32'")]
     Empty {
-        /// Where it comes from.
+        /// Source of the token.
         from: String,
     },
-    /// A token that no request can show: what stands before `:` is taken for a user's name.
-    #[error("the admin token of {from} has a ':', which no request can show: take letters and digits only")]
-    Colon {
-        /// Where it comes from.
+    /// The token contains `:`. In a request, the part before it would be parsed as a username.
+    #[error("invalid admin token in {from}: it contains ':', which requests use as the username separator; use only letters and digits")]
+    ContainsColon {
+        /// Source of the token.
         from: String,
     },
-    /// A token that no header can hold.
-    #[error("the admin token of {from} has what no request can show: take letters and digits only")]
-    Unfit {
-        /// Where it comes from.
+    /// The token contains characters that are invalid in an HTTP header.
+    #[error("invalid admin token in {from}: it contains characters that cannot be sent in an HTTP header; use only letters and digits")]
+    InvalidCharacters {
+        /// Source of the token.
         from: String,
     },
-    /// What settings are shown with in the place of a secret.
-    #[error("the admin token of {from} is nothing but stars, which stand for one that is not shown: put the token itself there")]
-    Stars {
-        /// Where it comes from.
+    /// The token is the placeholder that is displayed for redacted secrets.
+    #[error("invalid admin token in {from}: it consists only of asterisks, the placeholder for a redacted secret; use the actual token")]
+    RedactedPlaceholder {
+        /// Source of the token.
         from: String,
     },
-    /// Both ways at once and at one place, with two tokens.
-    #[error("admin_token and admin_token_file give different tokens: which one is meant?")]
-    Two,
+    /// `admin_token` and `admin_token_file` have the same precedence but specify different tokens.
+    #[error("conflicting admin tokens: admin_token and admin_token_file specify different tokens; set only one of them")]
+    Conflicting,
 }
 
-/// A new secret: 256 random bits that are easily told to be a token of ours.
-pub fn draw() -> String {
+/// Generates a secret with 256 random bits and a recognizable `alluvium_` prefix.
+pub fn generate_secret() -> String {
     let mut bytes = [0; 32];
-    OsRng.try_fill_bytes(&mut bytes).expect("the system has randomness");
+    OsRng.try_fill_bytes(&mut bytes).expect("the OS random number generator is available");
     let digits: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
     format!("alluvium_{digits}")
 }
 
-/// The admin token that this node was started with, if it was. Of the setting that holds it and the one that names a file, the one whose
-/// place goes before the other's counts.
-pub fn from_outside(loaded: &Loaded, now: Timestamp) -> Result<Option<Token>, Error> {
-    let (by, by_file) = (loaded.origin("admin_token"), loaded.origin("admin_token_file"));
-    let given = Some(loaded.settings.admin_token.trim()).filter(|secret| !secret.is_empty());
-    let file = loaded.settings.admin_token_file.0.as_ref().filter(|_| given.is_none() || !by.beats(by_file));
-    let given = given.filter(|_| file.is_none() || !by_file.beats(by));
-    let (secret, from) = match (given, file) {
+/// Loads the admin token from the node's settings, if there is one. If both `admin_token` and
+/// `admin_token_file` are set, the one whose source has higher precedence is used.
+///
+/// # Errors
+///
+/// Fails if the file is unreadable, the token is invalid, or both settings have the same precedence
+/// and differ.
+pub fn load_admin_token(config: &LoadedConfig, now: Timestamp) -> Result<Option<Token>, Error> {
+    let (token_source, file_source) = (config.source("admin_token"), config.source("admin_token_file"));
+    let inline_secret = Some(config.settings.admin_token.trim()).filter(|secret| !secret.is_empty());
+    let file = config.settings.admin_token_file.0.as_ref().filter(|_| inline_secret.is_none() || !token_source.overrides(file_source));
+    let inline_secret = inline_secret.filter(|_| file.is_none() || !file_source.overrides(token_source));
+    let (secret, from) = match (inline_secret, file) {
         (None, None) => return Ok(None),
-        (Some(secret), None) => (secret.to_owned(), place(by)),
-        (given, Some(path)) => {
-            let text = std::fs::read_to_string(path).map_err(|source| Error::File { doing: "read", path: path.clone(), source })?;
-            if given.is_some_and(|secret| secret != text.trim()) {
-                return Err(Error::Two);
+        (Some(secret), None) => (secret.to_owned(), describe_source(token_source)),
+        (inline_secret, Some(path)) => {
+            let text = std::fs::read_to_string(path).map_err(|source| Error::File { operation: "read", path: path.clone(), source })?;
+            if inline_secret.is_some_and(|secret| secret != text.trim()) {
+                return Err(Error::Conflicting);
             }
             (text.trim().to_owned(), path.display().to_string())
         }
     };
-    check_secret(&secret, &from)?;
-    warn_of_guesses(&secret, &format!("the admin token of {from}"));
-    Ok(Some(Token::admin(OUTSIDE, TokenHash::of(&secret), now)))
+    validate_secret(&secret, &from)?;
+    warn_if_weak(&secret, &format!("the admin token in {from}"));
+    Ok(Some(Token::admin(CONFIGURED_TOKEN_NAME, TokenHash::from_secret(&secret), now)))
 }
 
-/// Refuses an admin token among the settings that no node starts with.
-pub fn check(loaded: &Loaded) -> Result<(), Error> {
-    match loaded.settings.admin_token.trim() {
+/// Validates the `admin_token` setting without reading any file.
+pub fn validate_admin_token(config: &LoadedConfig) -> Result<(), Error> {
+    match config.settings.admin_token.trim() {
         "" => Ok(()),
-        secret => check_secret(secret, &place(loaded.origin("admin_token"))),
+        secret => validate_secret(secret, &describe_source(config.source("admin_token"))),
     }
 }
 
-fn check_secret(secret: &str, from: &str) -> Result<(), Error> {
+fn validate_secret(secret: &str, from: &str) -> Result<(), Error> {
     let from = || from.to_owned();
     match secret {
         "" => Err(Error::Empty { from: from() }),
-        _ if secret.contains(':') => Err(Error::Colon { from: from() }),
-        _ if !fits_a_header(secret) => Err(Error::Unfit { from: from() }),
-        _ if secret.bytes().all(|letter| letter == b'*') => Err(Error::Stars { from: from() }),
+        _ if secret.contains(':') => Err(Error::ContainsColon { from: from() }),
+        _ if !is_header_safe(secret) => Err(Error::InvalidCharacters { from: from() }),
+        _ if secret.bytes().all(|byte| byte == b'*') => Err(Error::RedactedPlaceholder { from: from() }),
         _ => Ok(()),
     }
 }
 
-/// Whether a secret can be shown as it is.
-pub(crate) fn fits_a_header(secret: &str) -> bool {
-    secret.bytes().all(|letter| matches!(letter, b' '..=b'~'))
+/// Returns whether `secret` can be sent unchanged in an HTTP header.
+pub(crate) fn is_header_safe(secret: &str) -> bool {
+    secret.bytes().all(|byte| matches!(byte, b' '..=b'~'))
 }
 
-/// Says so where somebody could find a secret by trying; `what` names it and where it stands.
-pub(crate) fn warn_of_guesses(secret: &str, what: &str) {
-    if secret.len() < SAFE_LETTERS {
-        tracing::warn!("{what} has fewer than {SAFE_LETTERS} letters and may be guessed: 'openssl rand -hex 32' makes a good one");
+/// Logs a warning if `secret` is short enough to be guessed. `description` names the secret and its
+/// source.
+pub(crate) fn warn_if_weak(secret: &str, description: &str) {
+    if secret.len() < RECOMMENDED_SECRET_LEN {
+        tracing::warn!(
+            "{description} is shorter than {RECOMMENDED_SECRET_LEN} characters and may be guessed; generate one with 'openssl rand -hex 32'"
+        );
     }
 }
 
-/// Where a token stands that is a setting itself.
-fn place(origin: &Origin) -> String {
+/// Describes the source of the `admin_token` setting for error messages.
+fn describe_source(origin: &SettingSource) -> String {
     match origin {
-        Origin::Flag => "--admin-token".to_owned(),
-        Origin::Environment(name) => name.clone(),
-        Origin::File(path) => path.display().to_string(),
-        Origin::Default => "nobody".to_owned(),
+        SettingSource::Flag => "--admin-token".to_owned(),
+        SettingSource::Environment(name) => name.clone(),
+        SettingSource::File(path) => path.display().to_string(),
+        SettingSource::Default => "the default settings".to_owned(),
     }
 }
 
-/// Leaves a new admin token of this name in a stopped node's directory, for its next start. Gives the secret.
-pub fn leave_reset(data_dir: &Path, name: &str, now: Timestamp) -> Result<String, Error> {
-    let secret = draw();
-    let token = Token::admin(name, TokenHash::of(&secret), now);
+/// Writes a new admin token to a stopped node's data directory, to be committed on its next start.
+/// Returns the secret.
+pub fn write_reset_token(data_dir: &Path, name: &str, now: Timestamp) -> Result<String, Error> {
+    let secret = generate_secret();
+    let token = Token::admin(name, TokenHash::from_secret(&secret), now);
     let path = data_dir.join(RESET_FILE);
-    let beside = path.with_extension("new");
-    let text = serde_json::to_vec(&token).expect("a token becomes JSON");
-    let written = || {
-        let mut file = std::fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&beside)?;
+    let temp_path = path.with_extension("new");
+    let text = serde_json::to_vec(&token).expect("a token serializes to JSON");
+    let write_atomically = || {
+        let mut file = std::fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temp_path)?;
         file.write_all(&text)?;
         file.sync_all()?;
-        std::fs::rename(&beside, &path)?;
-        // The secret is told next, and a token that was revoked must not come back.
-        sync(data_dir)
+        std::fs::rename(&temp_path, &path)?;
+        // Sync before the secret is printed. A crash must not bring back the replaced token either.
+        sync_dir(data_dir)
     };
-    written().map_err(|source| Error::File { doing: "write", path: path.clone(), source })?;
+    write_atomically().map_err(|source| Error::File { operation: "write", path: path.clone(), source })?;
     Ok(secret)
 }
 
-fn sync(dir: &Path) -> io::Result<()> {
+fn sync_dir(dir: &Path) -> io::Result<()> {
     std::fs::File::open(dir)?.sync_all()
 }
 
-/// The token that `token reset` has left, if it has.
-pub fn reset_left(data_dir: &Path) -> Result<Option<Token>, Error> {
+/// Reads the pending token written by `alluvium token reset`, if there is one.
+pub fn read_reset_token(data_dir: &Path) -> Result<Option<Token>, Error> {
     let path = data_dir.join(RESET_FILE);
     let read = std::fs::read(&path).and_then(|text| serde_json::from_slice(&text).map_err(io::Error::other));
     match read {
         Ok(token) => Ok(Some(token)),
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(source) => Err(Error::File { doing: "read", path, source }),
+        Err(source) => Err(Error::File { operation: "read", path, source }),
     }
 }
 
-/// When a token was made, to the second.
-pub(crate) fn created(token: &Token) -> String {
+/// Formats a token's creation time as RFC 3339 with second precision.
+pub(crate) fn format_created_at(token: &Token) -> String {
     const SECOND: i64 = 1_000_000_000;
     let Timestamp(at) = token.created;
     Timestamp(at - at % SECOND).to_rfc3339()
 }
 
-/// A token that this node has from elsewhere than its cluster.
+/// Token that this node accepts although it is not in the cluster metadata.
 #[derive(Clone, Debug)]
-pub struct Outside {
+pub struct LocalToken {
     token: Arc<Token>,
-    /// Whether the cluster has got it: then it may revoke it.
-    handed_over: Arc<AtomicBool>,
+    /// Whether the token has been committed to the cluster, which can then revoke it.
+    is_committed: Arc<AtomicBool>,
 }
 
-impl Outside {
-    /// One that the cluster does not know.
-    pub fn new(token: Token) -> Outside {
-        Outside { token: Arc::new(token), handed_over: Arc::default() }
+impl LocalToken {
+    /// Wraps a token that is not in the cluster metadata.
+    pub fn new(token: Token) -> LocalToken {
+        LocalToken { token: Arc::new(token), is_committed: Arc::default() }
     }
 
-    /// The token, while it is this node that says whether it is good.
-    pub fn good(&self) -> Option<&Arc<Token>> {
-        (!self.handed_over.load(Ordering::Acquire)).then_some(&self.token)
+    /// Returns the token until it has been committed. After that, the cluster metadata is
+    /// authoritative.
+    pub fn if_uncommitted(&self) -> Option<&Arc<Token>> {
+        (!self.is_committed.load(Ordering::Acquire)).then_some(&self.token)
     }
 }
 
-/// Hands a token that was left to the cluster, as often as it takes, then removes the file. Whether the cluster knows it.
-pub async fn hand_over(cluster: Arc<Cluster>, outside: Outside, data_dir: PathBuf) -> bool {
-    let name = outside.token.name.clone();
+/// Commits a reset token to the cluster, retrying transient errors indefinitely, and then deletes
+/// the reset file. Returns whether the token was committed.
+pub async fn commit_reset_token(cluster: Arc<Cluster>, local_token: LocalToken, data_dir: PathBuf) -> bool {
+    let name = local_token.token.name.clone();
     loop {
-        match cluster.reset_token(Token::clone(&outside.token)).await {
+        match cluster.reset_token(Token::clone(&local_token.token)).await {
             Ok(()) => break,
-            Err(error) if error.kind() == ErrorKind::TryAgain => {
-                tracing::warn!(%error, "could not hand the reset token to the cluster yet");
-                tokio::time::sleep(HAND_OVER_AGAIN).await;
+            Err(error) if error.kind() == ErrorKind::Unavailable => {
+                tracing::warn!(%error, "failed to commit reset token; retrying");
+                tokio::time::sleep(COMMIT_RETRY_DELAY).await;
             }
             Err(error) => {
-                tracing::error!(%error, "could not hand the reset token to the cluster; it is good at this node only");
+                tracing::error!(%error, "failed to commit reset token; it is valid only on this node");
                 return false;
             }
         }
     }
-    outside.handed_over.store(true, Ordering::Release);
-    match std::fs::remove_file(data_dir.join(RESET_FILE)).and_then(|()| sync(&data_dir)) {
-        Ok(()) => tracing::info!(token = &*name, "the token that 'alluvium token reset' made is known to the cluster"),
-        Err(error) => tracing::error!(%error, "could not remove {RESET_FILE}: it would reset the token again"),
+    local_token.is_committed.store(true, Ordering::Release);
+    match std::fs::remove_file(data_dir.join(RESET_FILE)).and_then(|()| sync_dir(&data_dir)) {
+        Ok(()) => tracing::info!(token = &*name, "committed the token from 'alluvium token reset'"),
+        Err(error) => tracing::error!(%error, "failed to remove {RESET_FILE}; the next start will reset the token again"),
     }
     true
 }
@@ -235,60 +247,60 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_secret_is_its_own_and_long_enough() {
-        let (a, b) = (draw(), draw());
+    fn generated_secrets_are_unique_and_full_length() {
+        let (a, b) = (generate_secret(), generate_secret());
         assert_ne!(a, b);
         assert_eq!(a.len(), "alluvium_".len() + 64);
     }
 
     #[test]
-    fn a_token_from_outside_may_be_short_but_must_be_one_that_requests_can_show() {
-        for (secret, fits) in
+    fn admin_token_may_be_short_but_must_be_header_safe() {
+        for (secret, is_valid) in
             [("x", true), ("two words", true), ("a*", true), ("", false), ("a:b", false), ("a\nb", false), ("é", false), ("***", false)]
         {
-            assert_eq!(check_secret(secret, "here").is_ok(), fits, "{secret:?}");
+            assert_eq!(validate_secret(secret, "here").is_ok(), is_valid, "{secret:?}");
         }
     }
 
     #[test]
-    fn of_two_admin_tokens_the_one_counts_whose_place_goes_first() {
+    fn admin_token_source_with_higher_precedence_wins() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("token");
-        let (own, of_file) = ("of-the-setting-itself", "of-the-file-that-is-named");
-        std::fs::write(&path, format!("{of_file}\n")).unwrap();
-        let file = || Origin::File("alluvium.toml".into());
-        for (by, by_file, counts) in [
-            (file(), Origin::Flag, Some(of_file)),
-            (Origin::Flag, file(), Some(own)),
-            (Origin::Environment("ALLUVIUM_ADMIN_TOKEN".to_owned()), file(), Some(own)),
+        let (inline, from_file) = ("of-the-setting-itself", "of-the-file-that-is-named");
+        std::fs::write(&path, format!("{from_file}\n")).unwrap();
+        let file = || SettingSource::File("alluvium.toml".into());
+        for (token_source, file_source, expected) in [
+            (file(), SettingSource::Flag, Some(from_file)),
+            (SettingSource::Flag, file(), Some(inline)),
+            (SettingSource::Environment("ALLUVIUM_ADMIN_TOKEN".to_owned()), file(), Some(inline)),
             (file(), file(), None),
         ] {
-            let changes = [("admin_token", own), ("admin_token_file", path.to_str().unwrap())];
-            let mut loaded = crate::config::apart(&changes).unwrap();
-            for setting in &mut loaded.effective {
+            let overrides = [("admin_token", inline), ("admin_token_file", path.to_str().unwrap())];
+            let mut config = crate::config::load_isolated(&overrides).unwrap();
+            for setting in &mut config.effective {
                 match setting.key.as_str() {
-                    "admin_token" => setting.origin = by.clone(),
-                    "admin_token_file" => setting.origin = by_file.clone(),
+                    "admin_token" => setting.source = token_source.clone(),
+                    "admin_token_file" => setting.source = file_source.clone(),
                     _ => {}
                 }
             }
-            let token = from_outside(&loaded, Timestamp(1)).ok().flatten();
-            let hash = counts.map(TokenHash::of);
-            assert_eq!(token.is_some(), hash.is_some(), "{by} {by_file}");
-            assert!(token.zip(hash).is_none_or(|(token, hash)| token.hash.matches(&hash)), "{by} {by_file}");
+            let token = load_admin_token(&config, Timestamp(1)).ok().flatten();
+            let hash = expected.map(TokenHash::from_secret);
+            assert_eq!(token.is_some(), hash.is_some(), "{token_source} {file_source}");
+            assert!(token.zip(hash).is_none_or(|(token, hash)| token.hash.matches(&hash)), "{token_source} {file_source}");
         }
     }
 
     #[test]
-    fn a_reset_is_found_by_the_next_start_and_shows_no_secret() {
+    fn reset_token_round_trips_without_storing_the_secret() {
         let dir = tempfile::tempdir().unwrap();
-        assert!(reset_left(dir.path()).unwrap().is_none());
-        let secret = leave_reset(dir.path(), "admin", Timestamp(1)).unwrap();
-        let token = reset_left(dir.path()).unwrap().unwrap();
-        assert!(token.hash.matches(&TokenHash::of(&secret)));
+        assert!(read_reset_token(dir.path()).unwrap().is_none());
+        let secret = write_reset_token(dir.path(), "admin", Timestamp(1)).unwrap();
+        let token = read_reset_token(dir.path()).unwrap().unwrap();
+        assert!(token.hash.matches(&TokenHash::from_secret(&secret)));
         assert!(token.is_admin_of_all());
         assert!(!std::fs::read_to_string(dir.path().join(RESET_FILE)).unwrap().contains(&secret[9..]));
         std::fs::write(dir.path().join(RESET_FILE), "{").unwrap();
-        assert!(reset_left(dir.path()).is_err());
+        assert!(read_reset_token(dir.path()).is_err());
     }
 }

@@ -1,4 +1,5 @@
-//! What a user of the command line may rely on: names, exit codes, what goes to which stream, what survives a kill.
+//! End-to-end tests of the command-line interface: command names, exit codes, use of stdout and
+//! stderr, and durability across `SIGKILL`.
 
 mod fleets;
 mod memory;

@@ -1,9 +1,9 @@
-//! What a query may hold, where only the program's allocator can tell.
+//! Tests for query memory limits that only the binary's global allocator can enforce.
 
 use super::*;
 
-/// So many rows, each with a text of 2 kB of its own.
-fn long_texts(rows: usize) -> String {
+/// Returns a subquery that produces `rows` rows, each with a distinct 2 kB string.
+fn long_string_rows(rows: usize) -> String {
     format!("(SELECT value, arrow_cast(repeat(lpad(CAST(value AS TEXT), 10), 200), 'Utf8View') AS s FROM generate_series(1, {rows}))")
 }
 
@@ -11,53 +11,55 @@ fn start(dir: &tempfile::TempDir) -> RunningNode {
     RunningNode::start(dir.path(), &["--query-memory-bytes", "64MiB"])
 }
 
-/// Bytes that the node has held at most.
-fn most_held(node: &RunningNode) -> u64 {
+/// Returns the peak RSS of the node in bytes.
+fn peak_rss_bytes(node: &RunningNode) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{}/status", node.pid())).unwrap();
     status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap().trim().trim_end_matches(" kB").parse::<u64>().unwrap() << 10
 }
 
-/// Each would hold 4 GB, of which the pool is told nothing.
+/// Each query would allocate 4 GB without registering it with the memory pool.
 #[test]
-fn a_query_that_holds_much_untold_fails_and_the_node_goes_on() {
+fn query_with_untracked_memory_fails_and_node_survives() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(&dir);
     for function in ["lead(value, 10000000) OVER ()", "count(DISTINCT s) OVER (ROWS UNBOUNDED PRECEDING)"] {
-        let sql = format!("SELECT max(x), sum(octet_length(s)) FROM (SELECT s, {function} AS x FROM {})", long_texts(2_000_000));
-        let ran = node.ask(&["sql", &sql]);
-        assert!(ran.code == 1 && ran.err.contains("of 576 MiB at most"), "{function}: {ran:#?}");
-        assert!(most_held(&node) < 2 << 30, "{function}: {} bytes", most_held(&node));
+        let sql = format!("SELECT max(x), sum(octet_length(s)) FROM (SELECT s, {function} AS x FROM {})", long_string_rows(2_000_000));
+        let result = node.run_client(&["sql", &sql]);
+        assert!(result.code == 1 && result.stderr.contains("of 576 MiB at most"), "{function}: {result:#?}");
+        assert!(peak_rss_bytes(&node) < 2 << 30, "{function}: {} bytes", peak_rss_bytes(&node));
     }
-    assert_eq!(node.ask(&["sql", "SELECT 1 AS one"]).done(), "one\n1\n");
+    assert_eq!(node.run_client(&["sql", "SELECT 1 AS one"]).expect_success(), "one\n1\n");
 }
 
-/// Each call is within its own limit.
+/// Each individual call stays within the per-call limit.
 #[test]
-fn calls_that_add_up_on_one_batch_fail() {
+fn function_calls_exceeding_the_limit_in_total_fail() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(&dir);
     let calls =
         |text: &str, times: usize, n: usize| (0..n).map(|i| format!("repeat({text}, {})", times - i)).collect::<Vec<_>>().join(", ");
-    let ran = node.ask(&["sql", &format!("SELECT {} FROM generate_series(1, 8192)", calls("lpad(CAST(value AS TEXT), 20)", 400, 60))]);
-    assert!(ran.code == 1 && ran.err.contains("of 576 MiB at most"), "{ran:#?}");
-    assert!(most_held(&node) < 2 << 30, "{} bytes", most_held(&node));
+    let result =
+        node.run_client(&["sql", &format!("SELECT {} FROM generate_series(1, 8192)", calls("lpad(CAST(value AS TEXT), 20)", 400, 60))]);
+    assert!(result.code == 1 && result.stderr.contains("of 576 MiB at most"), "{result:#?}");
+    assert!(peak_rss_bytes(&node) < 2 << 30, "{} bytes", peak_rss_bytes(&node));
 }
 
-/// Rows that have gone on are not held, whoever has freed them.
+/// Rows that were passed downstream no longer count against the query, regardless of which thread
+/// freed them.
 #[test]
-fn more_may_pass_through_a_window_than_a_query_may_hold() {
+fn window_can_stream_more_than_the_memory_limit() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(&dir);
     let sql = format!(
         "SELECT max(x) AS n, sum(octet_length(s)) AS bytes FROM (SELECT s, row_number() OVER () AS x FROM {})",
-        long_texts(500_000)
+        long_string_rows(500_000)
     );
-    assert_eq!(node.ask(&["sql", &sql]).done(), "n,bytes\n500000,1000000000\n");
+    assert_eq!(node.run_client(&["sql", &sql]).expect_success(), "n,bytes\n500000,1000000000\n");
 }
 
-/// Each would take gigabytes for one batch, or before the first.
+/// Each query would allocate gigabytes for a single batch or during planning.
 #[test]
-fn what_one_batch_or_a_plan_would_take_at_once_is_refused_in_time() {
+fn oversized_batch_or_plan_is_rejected_before_exhausting_memory() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(&dir);
     let list = |n: usize, item: fn(usize) -> String| (0..n).map(item).collect::<Vec<_>>().join(", ");
@@ -65,26 +67,27 @@ fn what_one_batch_or_a_plan_would_take_at_once_is_refused_in_time() {
     let shared = "(SELECT arrow_cast(string_agg('0123456789', ''), 'Utf8View') AS s FROM generate_series(1, 90000))";
     let constants = list(5_000, |i| format!("repeat('x',{})", 131_000 - i));
     let first_long = "(SELECT value, repeat(substr(value::text, 1, 1), CASE WHEN value = 1 THEN 900000 ELSE 1 END)::text AS s FROM generate_series(1, 8192))";
-    for (sql, why) in [
+    for (sql, expected_error) in [
         (format!("SELECT {fixed} FROM generate_series(1, 8192)"), "of 576 MiB at most"),
         (format!("SELECT arrow_cast(s, 'LargeUtf8') FROM {shared} a JOIN generate_series(1, 8192) b ON length(s) > value"), "one batch"),
         (format!("SELECT count(*) FROM generate_series(1, 10) WHERE value::text IN ({constants})"), "of 576 MiB at most"),
         (format!("SELECT max(x) FROM (SELECT first_value(s) OVER (ORDER BY value) AS x FROM {first_long})"), "of 576 MiB at most"),
     ] {
-        let ran = node.ask(&["sql", &sql]);
-        assert!(ran.code == 1 && ran.err.contains(why), "{sql:.200}: {ran:#?}");
-        assert!(most_held(&node) < 2 << 30, "{sql:.200}: {} bytes", most_held(&node));
+        let result = node.run_client(&["sql", &sql]);
+        assert!(result.code == 1 && result.stderr.contains(expected_error), "{sql:.200}: {result:#?}");
+        assert!(peak_rss_bytes(&node) < 2 << 30, "{sql:.200}: {} bytes", peak_rss_bytes(&node));
     }
 }
 
-/// Each row goes into 4,096 sets of groups: a whole batch would be 32 GB there before the pool hears of it.
+/// Each row expands into 4,096 grouping sets, so a full batch would take 32 GB before the memory
+/// pool is updated.
 #[test]
-fn a_cube_gets_few_rows_at_once() {
+fn cube_receives_small_input_batches() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(&dir);
     let keys = (0..11).map(|i| format!("value + {i}")).collect::<Vec<_>>().join(", ");
-    let sql = format!("SELECT count(*) FROM (SELECT s FROM {} GROUP BY CUBE(s, {keys}))", long_texts(8_192));
-    let ran = node.ask(&["sql", "--timeout", "5s", &sql]);
-    assert!(ran.code == 1 && ran.err.contains("deadline"), "{ran:#?}");
-    assert!(most_held(&node) < 2 << 30, "{} bytes", most_held(&node));
+    let sql = format!("SELECT count(*) FROM (SELECT s FROM {} GROUP BY CUBE(s, {keys}))", long_string_rows(8_192));
+    let result = node.run_client(&["sql", "--timeout", "5s", &sql]);
+    assert!(result.code == 1 && result.stderr.contains("deadline"), "{result:#?}");
+    assert!(peak_rss_bytes(&node) < 2 << 30, "{} bytes", peak_rss_bytes(&node));
 }

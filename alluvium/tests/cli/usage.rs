@@ -1,4 +1,4 @@
-//! What it says to whoever asks for help, and to settings and words that are wrong.
+//! Tests for `--help` output and for errors about invalid arguments and settings.
 
 use super::*;
 
@@ -6,15 +6,15 @@ const COMMANDS: [&str; 11] =
     ["serve", "demo", "sql", "write", "simulate", "cluster", "inspect", "doctor", "token", "config", "completions"];
 
 #[test]
-fn help_lists_every_command_and_none_that_is_not_there_yet() {
-    let help = run(&["--help"]).done();
+fn help_lists_exactly_the_implemented_commands() {
+    let help = run(&["--help"]).expect_success();
     assert!(help.contains("Examples:"));
     let listed: Vec<&str> = help
         .lines()
         .skip_while(|line| !line.starts_with("Commands:"))
         .skip(1)
         .take_while(|line| !line.is_empty())
-        // A description that is wrapped goes on further to the right.
+        // Continuation lines of a wrapped description are indented further.
         .filter(|line| !line.starts_with("   "))
         .filter_map(|line| line.split_whitespace().next())
         .collect();
@@ -27,199 +27,206 @@ fn help_lists_every_command_and_none_that_is_not_there_yet() {
 #[test]
 fn help_of_every_command_has_examples() {
     for command in COMMANDS {
-        let help = run(&[command, "--help"]).done();
+        let help = run(&[command, "--help"]).expect_success();
         assert!(help.contains("Examples:\n  alluvium"), "{help}");
     }
 }
 
 #[test]
-fn only_the_url_of_a_hand_over_is_that_of_one_node() {
-    for (command, is_one) in [("hand-over", true), ("status", false), ("drain", false)] {
-        let help = run(&["cluster", command, "-h"]).done();
-        assert_eq!(help.contains("node that hands over"), is_one, "{help}");
-        assert_eq!(help.contains("Any node of the cluster"), !is_one, "{help}");
+fn only_hand_over_documents_url_as_a_specific_node() {
+    for (command, targets_one_node) in [("hand-over", true), ("status", false), ("drain", false)] {
+        let help = run(&["cluster", command, "-h"]).expect_success();
+        assert_eq!(help.contains("node that hands over"), targets_one_node, "{help}");
+        assert_eq!(help.contains("Any node of the cluster"), !targets_one_node, "{help}");
     }
 }
 
 #[test]
-fn wrong_usage_is_exit_code_2_on_standard_error() {
+fn usage_errors_exit_2_and_print_to_stderr() {
     for arguments in
         [&["sql", "--format", "xml", "SELECT 1"][..], &["nonsense"], &["serve", "--shards", "0"], &["sql", "--url", "ftp://x", "x"]]
     {
-        let ran = run(arguments);
-        assert_eq!((ran.code, ran.out.as_str()), (2, ""), "{ran:#?}");
-        assert!(ran.err.starts_with("error:"), "{ran:#?}");
+        let result = run(arguments);
+        assert_eq!((result.code, result.stdout.as_str()), (2, ""), "{result:#?}");
+        assert!(result.stderr.starts_with("error:"), "{result:#?}");
     }
 }
 
 #[test]
-fn a_server_that_is_not_there_is_exit_code_3_with_a_way_out() {
-    // Port 1 is never listened on by users' programs.
+fn unreachable_server_exits_3_with_a_hint() {
+    // Unprivileged processes cannot listen on port 1.
     for arguments in [
         &["sql", "--url", "http://127.0.0.1:1", "SELECT 1"][..],
         &["write", "--url", "127.0.0.1:1"],
         &["simulate", "--url", "127.0.0.1:1", "--verify"],
         &["demo", "--url", "127.0.0.1:1"],
     ] {
-        let ran = run_with_input(arguments, "m v=1\n");
-        assert_eq!(ran.code, 3, "{ran:#?}");
-        // One that never was there is not waited for.
-        assert!(!ran.err.contains("tried for"), "{ran:#?}");
-        assert!(ran.err.contains("could not reach http://127.0.0.1:1") && ran.err.contains("alluvium serve"), "{ran:#?}");
+        let result = run_with_input(arguments, "m v=1\n");
+        assert_eq!(result.code, 3, "{result:#?}");
+        // A server that was never reached is not retried.
+        assert!(!result.stderr.contains("tried for"), "{result:#?}");
+        assert!(result.stderr.contains("could not reach http://127.0.0.1:1") && result.stderr.contains("alluvium serve"), "{result:#?}");
     }
 }
 
 #[test]
-fn an_unknown_setting_names_its_nearest_neighbour() {
+fn unknown_setting_suggests_closest_match() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("alluvium.toml");
     std::fs::write(&file, "lisen = \"127.0.0.1:0\"\n").unwrap();
     let file = file.to_str().unwrap();
     for arguments in [&["serve", "--config", file][..], &["config", "check", file], &["config", "show", "--config", file]] {
-        let ran = run(arguments);
-        assert_eq!(ran.code, 2, "{ran:#?}");
-        assert!(ran.err.contains("unknown setting 'lisen': did you mean 'listen'?"), "{ran:#?}");
+        let result = run(arguments);
+        assert_eq!(result.code, 2, "{result:#?}");
+        assert!(result.stderr.contains("unknown setting 'lisen': did you mean 'listen'?"), "{result:#?}");
     }
 }
 
 #[test]
-fn config_show_tells_who_decided() {
+fn config_show_reports_origin_of_each_value() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("alluvium.toml");
     std::fs::write(&file, "shards = 3\nlog = \"debug\"\nquery_timeout = \"5s\"\n").unwrap();
     let mut show = alluvium(&["config", "show", "--format", "json", "--listen", "127.0.0.1:7", "--config", file.to_str().unwrap()]);
     let output = show.env("ALLUVIUM_SHARDS", "5").output().unwrap();
-    let shown: Vec<serde_json::Value> = serde_json::from_slice(&output.stdout).unwrap();
-    let of = |key: &str| {
-        let setting = shown.iter().find(|s| s["key"] == key).unwrap();
+    let printed: Vec<serde_json::Value> = serde_json::from_slice(&output.stdout).unwrap();
+    let value_and_origin = |key: &str| {
+        let setting = printed.iter().find(|s| s["key"] == key).unwrap();
         (setting["value"].as_str().unwrap().to_owned(), setting["origin"].as_str().unwrap().to_owned())
     };
-    assert_eq!(of("listen"), ("127.0.0.1:7".to_owned(), "flag".to_owned()));
-    assert_eq!(of("shards"), ("5".to_owned(), "environment ALLUVIUM_SHARDS".to_owned()));
-    assert_eq!(of("query_timeout"), ("5s".to_owned(), format!("file {}", file.display())));
-    assert_eq!(of("data_dir").1, "default");
+    assert_eq!(value_and_origin("listen"), ("127.0.0.1:7".to_owned(), "flag".to_owned()));
+    assert_eq!(value_and_origin("shards"), ("5".to_owned(), "environment ALLUVIUM_SHARDS".to_owned()));
+    assert_eq!(value_and_origin("query_timeout"), ("5s".to_owned(), format!("file {}", file.display())));
+    assert_eq!(value_and_origin("data_dir").1, "default");
 }
 
 #[test]
-fn the_default_file_passes_its_own_check() {
+fn default_config_passes_config_check() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("alluvium.toml");
-    std::fs::write(&file, run(&["config", "default"]).done()).unwrap();
-    run(&["config", "check", file.to_str().unwrap()]).done();
+    std::fs::write(&file, run(&["config", "default"]).expect_success()).unwrap();
+    run(&["config", "check", file.to_str().unwrap()]).expect_success();
 }
 
 #[test]
-fn of_two_files_none_is_checked_unnoticed() {
+fn config_check_rejects_two_files() {
     for config in [&["--config", "b.toml"][..], &["--config=b.toml"]] {
-        let ran = run(&[&["config", "check", "a.toml"], config].concat());
-        assert!(ran.code == 2 && ran.err.contains("one file is checked at a time"), "{ran:#?}");
+        let result = run(&[&["config", "check", "a.toml"], config].concat());
+        assert!(result.code == 2 && result.stderr.contains("one file is checked at a time"), "{result:#?}");
     }
 }
 
 #[test]
-fn what_config_show_prints_is_a_file_of_the_same_settings_without_the_secret() {
+fn config_show_prints_valid_config_without_secrets() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let shown = run(&["config", "show", "--admin-token", "not-for-everybody", "--shards", "3"]).done();
-    assert!(shown.contains("\n# admin_token is set ") && shown.contains("\nshards = 3 "), "{shown}");
-    assert!(!shown.contains("not-for-everybody"), "{shown}");
+    let printed = run(&["config", "show", "--admin-token", "not-for-everybody", "--shards", "3"]).expect_success();
+    assert!(printed.contains("\n# admin_token is set ") && printed.contains("\nshards = 3 "), "{printed}");
+    assert!(!printed.contains("not-for-everybody"), "{printed}");
     let file = dir.path().join("alluvium.toml");
-    std::fs::write(&file, shown).expect("a file");
-    run(&["config", "check", file.to_str().expect("a plain name")]).done();
+    std::fs::write(&file, printed).expect("a file");
+    run(&["config", "check", file.to_str().expect("a UTF-8 path")]).expect_success();
 }
 
 #[test]
-fn completions_know_the_commands() {
+fn completions_include_all_commands() {
     for shell in ["bash", "zsh", "fish"] {
-        let script = run(&["completions", shell]).done();
+        let script = run(&["completions", shell]).expect_success();
         assert!(COMMANDS.iter().all(|command| script.contains(command)), "{shell}");
     }
 }
 
 #[test]
-fn settings_with_which_no_node_starts_fail_the_check_and_are_wrong_usage() {
+fn invalid_settings_fail_config_check_and_serve() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let file = dir.path().join("alluvium.toml");
-    let path = file.to_str().expect("a plain name");
-    for (wrong, says) in [("listen = \"nonsense\"", "--listen"), ("listen = 1", "--listen"), ("log = \"[\"", "--log")] {
-        std::fs::write(&file, wrong).expect("a file");
+    let path = file.to_str().expect("a UTF-8 path");
+    for (contents, expected_error) in [("listen = \"nonsense\"", "--listen"), ("listen = 1", "--listen"), ("log = \"[\"", "--log")] {
+        std::fs::write(&file, contents).expect("a file");
         for arguments in [&["config", "check", path][..], &["serve", "--config", path]] {
-            let ran = run(arguments);
-            assert!(ran.code == 2 && ran.err.contains(says) && ran.err.contains(path), "{arguments:?}: {ran:#?}");
+            let result = run(arguments);
+            assert!(
+                result.code == 2 && result.stderr.contains(expected_error) && result.stderr.contains(path),
+                "{arguments:?}: {result:#?}"
+            );
         }
     }
     std::fs::write(&file, "shards = 0").expect("a file");
-    let hidden = alluvium(&["config", "check", path]).env("ALLUVIUM_SHARDS", "4").output().expect("the program starts");
-    let told = String::from_utf8_lossy(&hidden.stderr);
-    assert!(hidden.status.code() == Some(2) && told.contains("--shards") && told.contains(path), "{told}");
-    let ran = run(&["serve", "--listen", "nonsense"]);
-    assert!(ran.code == 2 && ran.err.contains("write it like 127.0.0.1:2558"), "{ran:#?}");
+    let overridden = alluvium(&["config", "check", path]).env("ALLUVIUM_SHARDS", "4").output().expect("failed to run the binary");
+    let stderr = String::from_utf8_lossy(&overridden.stderr);
+    assert!(overridden.status.code() == Some(2) && stderr.contains("--shards") && stderr.contains(path), "{stderr}");
+    let result = run(&["serve", "--listen", "nonsense"]);
+    assert!(result.code == 2 && result.stderr.contains("write it like 127.0.0.1:2558"), "{result:#?}");
 }
 
 #[test]
-fn a_file_is_checked_as_a_node_would_and_without_the_environment() {
+fn config_check_validates_like_serve_and_ignores_environment() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let (file, data_dir) = (dir.path().join("alluvium.toml"), dir.path().join("data"));
-    let path = file.to_str().expect("a plain name");
-    for (wrong, says) in [
+    let path = file.to_str().expect("a UTF-8 path");
+    for (contents, expected_error) in [
         ("admin_token = \"***\"", "nothing but stars"),
         ("admin_token = \"root:0123456789abcdef\"", "':'"),
         ("listen = \"0.0.0.0:0\"", "refusing to listen"),
         ("roles = \"storage\"", "belongs into a cluster"),
         ("listen = \"127.0.0.1:0\"\nrpc_listen = \"0.0.0.0:0\"\nbootstrap_expect = 1", "for other nodes"),
     ] {
-        std::fs::write(&file, format!("{wrong}\ndata_dir = {data_dir:?}\n")).expect("a file");
+        std::fs::write(&file, format!("{contents}\ndata_dir = {data_dir:?}\n")).expect("a file");
         for arguments in [&["config", "check", path][..], &["serve", "--config", path]] {
-            let ran = run(arguments);
-            assert!(ran.code == 2 && ran.err.contains(says) && !ran.err.contains("token of ALLUVIUM"), "{arguments:?} {wrong}: {ran:#?}");
+            let result = run(arguments);
+            assert!(
+                result.code == 2 && result.stderr.contains(expected_error) && !result.stderr.contains("token of ALLUVIUM"),
+                "{arguments:?} {contents}: {result:#?}"
+            );
         }
     }
     std::fs::write(&file, "listen = \"0.0.0.0:0\"\nadmin_token_file = \"/on/another/machine\"").expect("a file");
-    let checked = alluvium(&["config", "check", path]).env("ALLUVIUM_SHARDS", "abc").output().expect("the program starts");
-    assert!(checked.status.success(), "{}", String::from_utf8_lossy(&checked.stderr));
+    let output = alluvium(&["config", "check", path]).env("ALLUVIUM_SHARDS", "abc").output().expect("failed to run the binary");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     std::fs::write(&file, format!("roles = \"storage\"\nrpc_listen = \"0.0.0.0:0\"\ndata_dir = {data_dir:?}\n")).expect("a file");
-    let mut of_a_unit = alluvium(&["config", "check", path]);
-    let checked = of_a_unit.env("ALLUVIUM_CLUSTER_SECRET_FILE", "/run/secret").env("ALLUVIUM_JOIN", "a:2559").output().expect("it starts");
-    assert!(checked.status.success(), "{}", String::from_utf8_lossy(&checked.stderr));
+    let mut systemd_check = alluvium(&["config", "check", path]);
+    let output =
+        systemd_check.env("ALLUVIUM_CLUSTER_SECRET_FILE", "/run/secret").env("ALLUVIUM_JOIN", "a:2559").output().expect("failed to start");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
 #[test]
-fn an_error_tells_its_cause_once_and_in_peoples_words() {
+fn errors_print_their_cause_once_in_readable_form() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let data_dir = dir.path().join("data");
-    let data_dir = data_dir.to_str().expect("a plain name");
+    let data_dir = data_dir.to_str().expect("a UTF-8 path");
     for (code, arguments) in [
         (2, &["serve", "--listen", "127.0.0.1:0", "--data-dir", data_dir, "--admin-token-file", "/nope"][..]),
         (1, &["serve", "--listen", "127.0.0.1:0", "--data-dir", "/proc/x"]),
     ] {
-        let ran = run(arguments);
-        assert_eq!((ran.code, ran.err.matches("No such file or directory").count()), (code, 1), "{ran:#?}");
+        let result = run(arguments);
+        assert_eq!((result.code, result.stderr.matches("No such file or directory").count()), (code, 1), "{result:#?}");
     }
-    let ran = run(&["simulate", "--url", "127.0.0.1:1", "--points", "10", "--patience", "1ms"]);
-    assert!(ran.code == 3 && ran.err.contains("could not reach http://127.0.0.1:1: Connection refused"), "{ran:#?}");
-    assert!(ran.err.contains("is a server running there?"), "{ran:#?}");
+    let result = run(&["simulate", "--url", "127.0.0.1:1", "--points", "10", "--patience", "1ms"]);
+    assert!(result.code == 3 && result.stderr.contains("could not reach http://127.0.0.1:1: Connection refused"), "{result:#?}");
+    assert!(result.stderr.contains("is a server running there?"), "{result:#?}");
 }
 
 #[test]
-fn a_wrong_value_of_a_variable_names_the_variable() {
-    for (value, arguments, named) in [
+fn invalid_environment_value_names_the_variable() {
+    for (value, arguments, expected_source) in [
         ("x", &["serve"][..], "the environment variable ALLUVIUM_SHARDS"),
         ("-1", &[], "the environment variable ALLUVIUM_SHARDS"),
         ("3", &["serve", "--shards", "x"], "'--shards <N>'"),
     ] {
-        let output = alluvium(arguments).env("ALLUVIUM_SHARDS", value).output().expect("the program starts");
-        let told = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.code() == Some(2) && told.contains(named), "{value:?} {arguments:?}: {told}");
+        let output = alluvium(arguments).env("ALLUVIUM_SHARDS", value).output().expect("failed to run the binary");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.code() == Some(2) && stderr.contains(expected_source), "{value:?} {arguments:?}: {stderr}");
     }
 }
 
 #[test]
-fn an_empty_variable_is_not_set() {
+fn empty_environment_variable_counts_as_unset() {
     let dir = tempfile::tempdir().unwrap();
     let node = RunningNode::start(dir.path(), &[]);
-    let ask = ["sql", "SELECT 1 AS one", "--url", &node.url];
-    let output = alluvium(&ask).env("ALLUVIUM_TOKEN", "").env("ALLUVIUM_DB", "").env("ALLUVIUM_CA_FILE", "").output();
-    assert_eq!(String::from_utf8_lossy(&output.expect("the program starts").stdout), "one\n1\n");
-    let shown = alluvium(&["config", "show"]).env("ALLUVIUM_SHARDS", "").env("ALLUVIUM_LISTEN", "").output();
-    let shown = shown.expect("the program starts");
-    assert!(shown.status.success(), "{}", String::from_utf8_lossy(&shown.stderr));
+    let sql_args = ["sql", "SELECT 1 AS one", "--url", &node.url];
+    let output = alluvium(&sql_args).env("ALLUVIUM_TOKEN", "").env("ALLUVIUM_DB", "").env("ALLUVIUM_CA_FILE", "").output();
+    assert_eq!(String::from_utf8_lossy(&output.expect("failed to run the binary").stdout), "one\n1\n");
+    let printed = alluvium(&["config", "show"]).env("ALLUVIUM_SHARDS", "").env("ALLUVIUM_LISTEN", "").output();
+    let printed = printed.expect("failed to run the binary");
+    assert!(printed.status.success(), "{}", String::from_utf8_lossy(&printed.stderr));
 }

@@ -1,4 +1,5 @@
-//! The accept loop, over real sockets: who is answered, who is cut off, and what every answer says.
+//! Tests of the HTTP listener over real sockets: access checks, timeouts, connection limits,
+//! responses and shutdown.
 
 mod answers;
 mod bodies;
@@ -12,8 +13,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use alluvium::listen::{self, Doors, Gate, Hosts, Limits};
-use alluvium::tls::{self, Tls};
+use alluvium::listen::{self, Authenticator, ConnectionLimits, HostAllowlist, HttpServices};
+use alluvium::tls::{self, ReloadableTls};
 use axum::Router;
 use axum::body::{Body, Bytes};
 use axum::routing::{get, post};
@@ -23,7 +24,7 @@ use http::{Request, Version};
 use http_body_util::{BodyExt, Full};
 use hyper::client::conn::http2::{self, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use ingest::admission::Admission;
+use ingest::admission::AdmissionController;
 use ingest::{Ingest, IngestOptions};
 use model::Timestamp;
 use rustls::pki_types::ServerName;
@@ -35,40 +36,40 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_rustls::TlsConnector;
 
-/// Longer than anything that is waited for here.
-const PATIENCE: Duration = Duration::from_secs(20);
+/// Upper limit for every wait in these tests.
+const TIMEOUT: Duration = Duration::from_secs(20);
 
-struct Server {
+struct TestServer {
     address: String,
     ingest: Arc<Ingest>,
     close: watch::Sender<Option<Instant>>,
-    ended: JoinHandle<()>,
-    /// Lets `/sql` answer.
-    go: Arc<Notify>,
-    /// Says when `/sql` has begun, and when its work or that of `/api/v3/query_sql` was given up.
+    task: JoinHandle<()>,
+    /// Unblocks the `/sql` handler.
+    resume: Arc<Notify>,
+    /// Events from the test routes, for example when a handler starts or is dropped.
     events: mpsc::Receiver<&'static str>,
     _dir: TempDir,
 }
 
-/// Says so when it is dropped.
-struct Farewell(mpsc::Sender<&'static str>, &'static str);
+/// Sends an event when dropped.
+struct DropEvent(mpsc::Sender<&'static str>, &'static str);
 
-impl Drop for Farewell {
+impl Drop for DropEvent {
     fn drop(&mut self) {
         let _ = self.0.try_send(self.1);
     }
 }
 
-impl Server {
-    async fn start(limits: Limits) -> Server {
-        Server::on(TcpListener::bind("127.0.0.1:0").await.expect("a free port"), None, limits).await
+impl TestServer {
+    async fn start(limits: ConnectionLimits) -> TestServer {
+        TestServer::with_listener(TcpListener::bind("127.0.0.1:0").await.expect("a free port"), None, limits).await
     }
 
-    async fn on(listener: TcpListener, tls: Option<Arc<Tls>>, limits: Limits) -> Server {
+    async fn with_listener(listener: TcpListener, tls: Option<Arc<ReloadableTls>>, limits: ConnectionLimits) -> TestServer {
         let dir = TempDir::new().expect("a temporary directory");
         let clock: Clock = Arc::new(|| Timestamp(1_700_000_000_000_000_000));
         let cluster =
-            Cluster::start(ClusterOptions::alone("test", dir.path().to_owned(), clock.clone(), 7)).await.expect("the node starts");
+            Cluster::start(ClusterOptions::standalone("test", dir.path().to_owned(), clock.clone(), 7)).await.expect("the node starts");
         let ingest = Ingest::new(
             cluster.clone(),
             IngestOptions {
@@ -77,26 +78,34 @@ impl Server {
                 max_line_bytes: 1 << 20,
                 max_in_flight_bytes: 64 << 20,
                 clock,
-                origin: 1,
+                producer_id: 1,
             },
         );
-        let (say, events) = mpsc::channel(16);
-        let go = Arc::new(Notify::new());
-        let router = ingest::http::router(ingest.clone()).merge(test_routes(go.clone(), say));
+        let (event_tx, events) = mpsc::channel(16);
+        let resume = Arc::new(Notify::new());
+        let router = ingest::http::router(ingest.clone()).merge(test_routes(resume.clone(), event_tx));
         let address = listener.local_addr().expect("an address").to_string();
         let (close, closed) = watch::channel(None);
-        let gate = Gate::new(cluster, Vec::new(), Hosts::new(["node.example"]), true);
-        let admission = Admission::new(1 << 20);
-        let doors = Doors { ingest: ingest.clone(), router, admission, gate: gate.into(), tls, metrics: listen::Metrics::default() };
-        let ended = tokio::spawn(listen::serve(listener, doors, limits, closed));
-        Server { address, ingest, close, ended, go, events, _dir: dir }
+        let authenticator = Authenticator::new(cluster, Vec::new(), HostAllowlist::new(["node.example"]), true);
+        let admission = AdmissionController::new(1 << 20);
+        let services = HttpServices {
+            ingest: ingest.clone(),
+            router,
+            admission,
+            authenticator: authenticator.into(),
+            tls,
+            metrics: listen::HttpMetrics::default(),
+        };
+        let task = tokio::spawn(listen::serve(listener, services, limits, closed));
+        TestServer { address, ingest, close, task, resume, events, _dir: dir }
     }
 
     async fn connect(&self) -> TcpStream {
         TcpStream::connect(&self.address).await.expect("a connection")
     }
 
-    /// A client of HTTP/2 that takes so many bytes of an answer before it reads any, and its connection.
+    /// Opens an HTTP/2 connection with an initial stream window of `window` bytes. Returns the
+    /// client and the connection task.
     async fn connect_http2(&self, window: u32) -> (SendRequest<Full<Bytes>>, JoinHandle<hyper::Result<()>>) {
         let mut builder = http2::Builder::new(TokioExecutor::new());
         builder.initial_stream_window_size(window);
@@ -109,67 +118,74 @@ impl Server {
         Request::get(uri).version(Version::HTTP_2).body(Full::new(Bytes::new())).expect("a request")
     }
 
-    /// Sends a request and reads the answer until the connection ends.
-    async fn ask(&self, request: &str) -> String {
+    /// Sends a request and reads the response until the connection closes.
+    async fn send_request(&self, request: &str) -> String {
         let mut stream = self.connect().await;
-        stream.write_all(request.as_bytes()).await.expect("the request is read");
-        rest_of(&mut stream).await
+        stream.write_all(request.as_bytes()).await.expect("failed to send the request");
+        read_until_close(&mut stream).await
     }
 
-    async fn event(&mut self) -> &'static str {
-        in_time(self.events.recv()).await.expect("the routes are there")
+    async fn next_event(&mut self) -> &'static str {
+        with_timeout(self.events.recv()).await.expect("the event channel is open")
     }
 
-    /// Tells it to stop, and to answer what is under way within this time.
-    fn stop(&self, within: Duration) {
-        self.close.send(Some(Instant::now() + within)).expect("the server is there");
+    /// Starts a graceful shutdown that allows in-flight requests `timeout` to finish.
+    fn stop(&self, timeout: Duration) {
+        self.close.send(Some(Instant::now() + timeout)).expect("the server is running");
     }
 }
 
-/// Bytes of a large answer, which goes in several pieces.
+/// Size of a response that is sent in several chunks.
 const LARGE_BYTES: usize = 1_000_000;
-/// Bytes of an answer that TLS takes whole, whether or not its client reads.
-const HELD_BYTES: usize = 56_000;
+/// Size of a response that fits entirely in the TLS send buffer, whether or not the client reads.
+const BUFFERED_BYTES: usize = 56_000;
 
-/// `/sql` answers when told to; `/api/v3/query_sql` sends for ever; `/cluster/v1/status` is large, `/cluster/v1/move` less so;
-/// `/cluster/v1/drain` breaks off: who has these paths is not here.
-fn test_routes(go: Arc<Notify>, say: mpsc::Sender<&'static str>) -> Router {
-    let (begun, waiting, reading) = (say.clone(), say.clone(), say.clone());
-    let reads = move |body: Body| {
-        let mut farewell = Farewell(reading.clone(), "the body broke off");
+/// Returns stub handlers, mounted on real paths whose production handlers are not part of this
+/// server.
+///
+/// - `/sql` responds once `resume` is notified.
+/// - `/api/v3/query_sql` streams an endless body.
+/// - `/cluster/v1/status` returns a large body and `/cluster/v1/move` a smaller one.
+/// - `/cluster/v1/drain` fails in the middle of its body.
+/// - `/cluster/v1/split` stalls after its first chunk.
+/// - `/cluster/v1/recover` reads the request body and reports the outcome.
+fn test_routes(resume: Arc<Notify>, event_tx: mpsc::Sender<&'static str>) -> Router {
+    let (slow_tx, stalled_tx, body_tx) = (event_tx.clone(), event_tx.clone(), event_tx.clone());
+    let read_body = move |body: Body| {
+        let mut drop_event = DropEvent(body_tx.clone(), "body truncated");
         async move {
-            let _ = farewell.0.try_send("the body is read");
+            let _ = drop_event.0.try_send("body read started");
             if body.collect().await.is_ok() {
-                farewell.1 = "the body is whole";
+                drop_event.1 = "body complete";
             }
-            drop(farewell);
+            drop(drop_event);
         }
     };
     let slow = move || {
-        let (go, begun, farewell) = (go.clone(), begun.clone(), Farewell(begun.clone(), "slow has ended"));
+        let (resume, slow_tx, drop_event) = (resume.clone(), slow_tx.clone(), DropEvent(slow_tx.clone(), "slow handler dropped"));
         async move {
-            let _farewell = farewell;
-            let _ = begun.try_send("slow has begun");
-            go.notified().await;
+            let _drop_event = drop_event;
+            let _ = slow_tx.try_send("slow handler started");
+            resume.notified().await;
             "done"
         }
     };
     let endless = move || {
-        let farewell = Farewell(say.clone(), "endless was given up");
-        let pieces = stream::repeat_with(move || {
-            let _ = &farewell;
+        let drop_event = DropEvent(event_tx.clone(), "endless stream dropped");
+        let chunks = stream::repeat_with(move || {
+            let _ = &drop_event;
             Ok::<_, Infallible>(Bytes::from_static(&[b'x'; 65_536]))
         });
-        async move { Body::from_stream(pieces) }
+        async move { Body::from_stream(chunks) }
     };
-    let waits = move || {
-        let farewell = Farewell(waiting.clone(), "the rest was given up");
+    let stalled = move || {
+        let drop_event = DropEvent(stalled_tx.clone(), "stalled stream dropped");
         let rest = async move {
-            let _farewell = farewell;
+            let _drop_event = drop_event;
             std::future::pending().await
         };
-        let pieces = stream::once(async { Ok::<_, Infallible>(Bytes::from_static(b"1\n")) }).chain(stream::once(rest));
-        async move { Body::from_stream(pieces) }
+        let chunks = stream::once(async { Ok::<_, Infallible>(Bytes::from_static(b"1\n")) }).chain(stream::once(rest));
+        async move { Body::from_stream(chunks) }
     };
     let large = async || vec![b'x'; LARGE_BYTES];
     let broken = async || Body::from_stream(stream::iter([Ok(Bytes::from_static(b"1,2\n")), Err(io::Error::other("no more"))]));
@@ -177,43 +193,43 @@ fn test_routes(go: Arc<Notify>, say: mpsc::Sender<&'static str>) -> Router {
         .route("/sql", get(slow))
         .route("/api/v3/query_sql", get(endless))
         .route("/cluster/v1/status", get(large))
-        .route("/cluster/v1/move", get(async || vec![b'x'; HELD_BYTES]))
+        .route("/cluster/v1/move", get(async || vec![b'x'; BUFFERED_BYTES]))
         .route("/cluster/v1/drain", get(broken))
-        .route("/cluster/v1/split", get(waits))
-        .route("/cluster/v1/recover", post(reads))
+        .route("/cluster/v1/split", get(stalled))
+        .route("/cluster/v1/recover", post(read_body))
 }
 
-async fn in_time<T>(what: impl Future<Output = T>) -> T {
-    tokio::time::timeout(PATIENCE, what).await.expect("it happens in time")
+async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
+    tokio::time::timeout(TIMEOUT, future).await.expect("timed out")
 }
 
-async fn rest_of(stream: &mut TcpStream) -> String {
+async fn read_until_close(stream: &mut TcpStream) -> String {
     let mut bytes = Vec::new();
-    in_time(stream.read_to_end(&mut bytes)).await.expect("the answer ends properly");
-    String::from_utf8(bytes).expect("answers here are text")
+    with_timeout(stream.read_to_end(&mut bytes)).await.expect("failed to read the response");
+    String::from_utf8(bytes).expect("the response is UTF-8")
 }
 
-/// Reads one answer's head.
-async fn head_of(stream: &mut TcpStream) -> String {
-    let mut head = Vec::new();
-    while !head.ends_with(b"\r\n\r\n") {
-        head.push(in_time(stream.read_u8()).await.expect("more of the head"));
+/// Reads the status line and headers of one response.
+async fn read_headers(stream: &mut TcpStream) -> String {
+    let mut headers = Vec::new();
+    while !headers.ends_with(b"\r\n\r\n") {
+        headers.push(with_timeout(stream.read_u8()).await.expect("more header bytes"));
     }
-    String::from_utf8(head).expect("a head is text")
+    String::from_utf8(headers).expect("headers are UTF-8")
 }
 
-/// Reads one answer with its body; gives its head.
-async fn answer_of(stream: &mut TcpStream) -> String {
-    let head = head_of(stream).await;
-    let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")).expect("a length");
+/// Reads one complete response and returns its status line and headers.
+async fn read_response(stream: &mut TcpStream) -> String {
+    let headers = read_headers(stream).await;
+    let length = headers.lines().find_map(|line| line.strip_prefix("content-length: ")).expect("a length");
     let mut body = vec![0; length.parse().expect("a number")];
-    in_time(stream.read_exact(&mut body)).await.expect("a body");
-    head
+    with_timeout(stream.read_exact(&mut body)).await.expect("a body");
+    headers
 }
 
-fn short(change: impl FnOnce(&mut Limits)) -> Limits {
-    let mut limits = Limits::default();
-    change(&mut limits);
+fn limits_with(configure: impl FnOnce(&mut ConnectionLimits)) -> ConnectionLimits {
+    let mut limits = ConnectionLimits::default();
+    configure(&mut limits);
     limits
 }
 

@@ -1,6 +1,7 @@
-//! The real program, as a user starts it. Nothing here sleeps: a node is ready when it says so.
+//! Helpers that run the `alluvium` binary as a user would. They never sleep: a node is ready once
+//! it logs `ready`.
 
-#![allow(dead_code, reason = "each test file uses its part")]
+#![allow(dead_code, reason = "each test binary uses only some of the helpers")]
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
@@ -8,10 +9,10 @@ use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::time::Duration;
 
-/// A node that has not said within this what a test waits for is ended.
-const PATIENCE: Duration = Duration::from_secs(180);
+/// A node is killed if it does not log the expected text within this time.
+const LOG_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// A command of the program, without settings from the environment of whoever runs the tests.
+/// Returns a command for the binary with all inherited `ALLUVIUM_*` variables removed.
 pub(crate) fn alluvium(arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_alluvium"));
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("ALLUVIUM_")) {
@@ -21,92 +22,93 @@ pub(crate) fn alluvium(arguments: &[&str]) -> Command {
     command
 }
 
-/// Runs a command to its end.
-pub(crate) fn run(arguments: &[&str]) -> Ran {
-    Ran::of(&alluvium(arguments).output().expect("the program starts"))
+/// Runs a command to completion.
+pub(crate) fn run(arguments: &[&str]) -> CommandOutput {
+    CommandOutput::from_output(&alluvium(arguments).output().expect("failed to run the binary"))
 }
 
-/// Runs a command with a text as its standard input.
-pub(crate) fn run_with_input(arguments: &[&str], input: &str) -> Ran {
+/// Runs a command to completion with `input` on stdin.
+pub(crate) fn run_with_input(arguments: &[&str], input: &str) -> CommandOutput {
     let mut child =
-        alluvium(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("the program starts");
-    child.stdin.take().expect("piped").write_all(input.as_bytes()).expect("the program reads");
-    Ran::of(&child.wait_with_output().expect("the program ends"))
+        alluvium(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("failed to run the binary");
+    child.stdin.take().expect("piped").write_all(input.as_bytes()).expect("failed to write to stdin");
+    CommandOutput::from_output(&child.wait_with_output().expect("failed to wait for the process"))
 }
 
-/// What a command printed and how it ended.
+/// Exit code and output of a finished command.
 #[derive(Debug)]
-pub(crate) struct Ran {
+pub(crate) struct CommandOutput {
     pub(crate) code: i32,
-    pub(crate) out: String,
-    pub(crate) err: String,
+    pub(crate) stdout: String,
+    pub(crate) stderr: String,
 }
 
-impl Ran {
-    pub(crate) fn of(output: &Output) -> Ran {
-        Ran {
-            code: output.status.code().expect("no signal ended it"),
-            out: String::from_utf8_lossy(&output.stdout).into_owned(),
-            err: String::from_utf8_lossy(&output.stderr).into_owned(),
+impl CommandOutput {
+    pub(crate) fn from_output(output: &Output) -> CommandOutput {
+        CommandOutput {
+            code: output.status.code().expect("the process was killed by a signal"),
+            stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
+            stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
         }
     }
 
-    /// The output of a command that must have succeeded.
+    /// Asserts that the command succeeded and returns its stdout.
     #[track_caller]
-    pub(crate) fn done(self) -> String {
+    pub(crate) fn expect_success(self) -> String {
         assert_eq!(self.code, 0, "{self:#?}");
-        self.out
+        self.stdout
     }
 }
 
-/// A running node on a free port.
+/// A node process that listens on a free port.
 pub(crate) struct RunningNode {
     child: Child,
     stderr: BufReader<std::process::ChildStderr>,
     pub(crate) data_dir: PathBuf,
-    /// `http://127.0.0.1:PORT`, or `https`
+    /// Base URL, `http://127.0.0.1:PORT` or the `https` equivalent.
     pub(crate) url: String,
-    pub(crate) said: String,
+    /// Log output read from stderr so far.
+    pub(crate) log: String,
 }
 
 impl RunningNode {
-    /// Starts a node and waits until it says `ready`.
-    pub(crate) fn start(data_dir: &Path, more: &[&str]) -> RunningNode {
-        let dir = data_dir.to_str().expect("a plain name");
+    /// Starts a node and waits until it logs `ready`.
+    pub(crate) fn start(data_dir: &Path, extra_args: &[&str]) -> RunningNode {
+        let dir = data_dir.to_str().expect("a UTF-8 path");
         let mut arguments = vec!["serve", "--data-dir", dir, "--listen", "127.0.0.1:0", "--shards", "2"];
-        arguments.extend(more);
-        RunningNode::of(alluvium(&arguments), data_dir)
+        arguments.extend(extra_args);
+        RunningNode::from_command(alluvium(&arguments), data_dir)
     }
 
-    /// Starts a node by a command of one's own and waits until it says `ready`.
-    pub(crate) fn of(command: Command, data_dir: &Path) -> RunningNode {
-        let mut node = RunningNode::starting(command, data_dir);
-        node.says("ready");
-        let line = node.said.lines().last().expect("it has said so");
+    /// Starts a node with a custom command and waits until it logs `ready`.
+    pub(crate) fn from_command(command: Command, data_dir: &Path) -> RunningNode {
+        let mut node = RunningNode::spawn(command, data_dir);
+        node.wait_for_log("ready");
+        let line = node.log.lines().last().expect("the log is not empty");
         let at = line.find("http://").or_else(|| line.find("https://")).unwrap_or_else(|| panic!("no address in {line:?}"));
-        node.url = line[at..].split([' ', '"']).next().expect("split gives one").to_owned();
+        node.url = line[at..].split([' ', '"']).next().expect("split yields at least one item").to_owned();
         node
     }
 
-    /// The same without waiting, and so without a `url`.
-    pub(crate) fn starting(mut command: Command, data_dir: &Path) -> RunningNode {
-        let mut child = command.stderr(Stdio::piped()).spawn().expect("the program starts");
+    /// Starts a node without waiting for it to be ready. `url` is left empty.
+    pub(crate) fn spawn(mut command: Command, data_dir: &Path) -> RunningNode {
+        let mut child = command.stderr(Stdio::piped()).spawn().expect("failed to run the binary");
         let stderr = BufReader::new(child.stderr.take().expect("piped"));
-        RunningNode { child, stderr, data_dir: data_dir.to_owned(), url: String::new(), said: String::new() }
+        RunningNode { child, stderr, data_dir: data_dir.to_owned(), url: String::new(), log: String::new() }
     }
 
-    /// Waits until it has said this.
-    pub(crate) fn says(&mut self, words: &str) {
+    /// Waits until the log contains `expected`.
+    pub(crate) fn wait_for_log(&mut self, expected: &str) {
         let pid = rustix::process::Pid::from_child(&self.child);
-        let (_waiting, done) = sync_channel::<()>(0);
+        let (_watchdog_guard, done) = sync_channel::<()>(0);
         std::thread::spawn(move || {
-            if done.recv_timeout(PATIENCE) == Err(RecvTimeoutError::Timeout) {
+            if done.recv_timeout(LOG_TIMEOUT) == Err(RecvTimeoutError::Timeout) {
                 let _ = rustix::process::kill_process(pid, rustix::process::Signal::KILL);
             }
         });
-        while !self.said.contains(words) {
-            let read = self.stderr.read_line(&mut self.said).expect("it speaks UTF-8");
-            assert_ne!(read, 0, "it never said {words:?}:\n{}", self.said);
+        while !self.log.contains(expected) {
+            let bytes_read = self.stderr.read_line(&mut self.log).expect("the log is UTF-8");
+            assert_ne!(bytes_read, 0, "the node never logged {expected:?}:\n{}", self.log);
         }
     }
 
@@ -114,40 +116,40 @@ impl RunningNode {
         self.child.id()
     }
 
-    /// SIGTERM; gives the exit status and the rest of what it said.
+    /// Sends SIGTERM and returns the exit status and the remaining log output.
     pub(crate) fn terminate(mut self) -> (ExitStatus, String) {
         let pid = rustix::process::Pid::from_child(&self.child);
-        rustix::process::kill_process(pid, rustix::process::Signal::TERM).expect("it runs");
+        rustix::process::kill_process(pid, rustix::process::Signal::TERM).expect("failed to signal the process");
         let mut rest = String::new();
-        self.stderr.read_to_string(&mut rest).expect("it speaks UTF-8");
-        (self.child.wait().expect("it ends"), rest)
+        self.stderr.read_to_string(&mut rest).expect("the log is UTF-8");
+        (self.child.wait().expect("failed to wait for completion"), rest)
     }
 
-    /// SIGKILL.
+    /// Sends SIGKILL and waits for the process to exit.
     pub(crate) fn kill(mut self) {
-        self.child.kill().expect("it runs");
-        self.child.wait().expect("it ends");
+        self.child.kill().expect("failed to signal the process");
+        self.child.wait().expect("failed to wait for completion");
     }
 
     /// Runs a client command against this node.
-    pub(crate) fn ask(&self, arguments: &[&str]) -> Ran {
+    pub(crate) fn run_client(&self, arguments: &[&str]) -> CommandOutput {
         let (command, rest) = arguments.split_first().expect("a command");
         let mut all = vec![*command, "--url", &self.url];
         all.extend(rest);
         run(&all)
     }
 
-    /// Writes lines, which must all be stored.
+    /// Writes `lines` and asserts that all of them were stored.
     #[track_caller]
     pub(crate) fn write(&self, lines: &str) {
-        let ran = run_with_input(&["write", "--url", &self.url], lines);
-        assert_eq!(ran.code, 0, "{ran:#?}");
+        let result = run_with_input(&["write", "--url", &self.url], lines);
+        assert_eq!(result.code, 0, "{result:#?}");
     }
 }
 
 impl Drop for RunningNode {
     fn drop(&mut self) {
-        // A test that failed in the middle leaves no node behind.
+        // Do not leak the process if the test fails.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

@@ -1,14 +1,19 @@
-//! Who this data directory belongs to: its cluster, its node, and how often it was started (docs/rules.md#13).
+//! Identity of a data directory: its cluster, its node and its incarnation (docs/rules.md#13).
 //!
 //! ```text
-//! payload of DIR/identity         = JSON {"cluster": u128 or null, "node": u64, "name": text, "incarnation": u64, "begun": bool, "founders": [node …]?, "promised_to": u64?, "has_metadata": bool?, "rpc": text?}
-//! payload of DIR/shards/N/replica = the replica's number, u128 little-endian; its shard, u32 little-endian, which older programs left out
-//! payload of DIR/replicas         = JSON {"N": u128 …}, the replicas that were opened here and have not left
+//! DIR/identity          JSON {"cluster": u128 or null, "node": u64, "name": string,
+//!                             "incarnation": u64, "begun": bool, "founders": [node …]?,
+//!                             "promised_to": u64?, "has_metadata": bool?, "rpc": string?}
+//! DIR/shards/N/replica  replica id (u128 LE), shard id (u32 LE; omitted by older versions)
+//! DIR/replicas          JSON {"N": u128 …}: replicas opened here and not removed since
 //! ```
 //!
-//! A replica's number is made when its folder is: the same shard on an empty disk is another replica. So is a node's:
-//! under an old name an empty disk is another node. A folder that has gone, a disk that was not mounted perhaps, is known by
-//! the list of replicas: what comes in its place is another replica, never the old one with nothing in it.
+//! The table shows the payload of each state file.
+//!
+//! A replica id is generated when the replica's directory is created, so the same shard on an empty
+//! disk is a different replica. Likewise, an empty disk under an existing node name is a different
+//! node. The replica list detects a missing directory (for example, a disk that was not mounted).
+//! Its replacement is always a new replica, never the old replica with no data.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -19,219 +24,238 @@ use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use serde::{Deserialize, Serialize};
-use storage::disk::Disk;
+use storage::disk::FileSystem;
 
-use super::state_file::{StateFile, load, load_to_go_on, save, shard_of};
+use super::state_file::{StateFileKind, load, load_and_sync, parse_shard_dir, save};
 use crate::nodes::NodeInfo;
 use crate::{Error, Result};
 
-/// This node, as its data directory knows it.
+/// Persistent identity of this node, stored in `DIR/identity`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Identity {
-    /// `None`: a node that is to join one, and has not yet.
+    /// Cluster id. `None` if the node has not joined a cluster yet.
     pub(crate) cluster: Option<u128>,
     pub(crate) node: NodeId,
     pub(crate) name: String,
-    /// How often the node was started.
+    /// Number of times the node has been started.
     pub(crate) incarnation: u64,
-    /// Whether that cluster has begun: until then this node is only promised to it.
-    #[serde(default = "begun")]
-    pub(crate) begun: bool,
-    /// With whom this node founds its cluster, if it is the one who does, until that has come into being.
+    /// Whether the bootstrap of `cluster` is committed. Until then, this node is only promised to
+    /// that cluster.
+    #[serde(default = "default_bootstrap_committed")]
+    #[serde(rename = "begun")]
+    pub(crate) bootstrap_committed: bool,
+    /// Initial voters of the new cluster. Set only on the bootstrap coordinator, until the cluster
+    /// is initialized.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(crate) founders: Vec<NodeInfo>,
-    /// The founder that it is promised to, until the cluster has begun.
+    #[serde(rename = "founders")]
+    pub(crate) initial_voters: Vec<NodeInfo>,
+    /// The bootstrap coordinator that holds this node's promise, until the bootstrap is committed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) promised_to: Option<NodeId>,
-    /// Whether it has a log of the metadata group. What it has acknowledged is there: one that is gone is missed.
+    /// Whether the node has a metadata Raft log. The log holds acknowledged entries, so its absence
+    /// is then an error.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_metadata: bool,
-    /// Where it was reached by peers when it was started last.
+    /// RPC address at the most recent startup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) rpc: Option<String>,
 }
 
-/// A directory from before clusters were promised belongs to one that has begun.
-fn begun() -> bool {
+/// Directories written before the promise protocol existed always belong to a bootstrapped cluster.
+fn default_bootstrap_committed() -> bool {
     true
 }
 
-/// Bits of a node's number: few enough to be read out, enough never to meet twice.
-const NODE_BITS: u32 = 48;
+/// Number of random bits in a node id: short enough to read out, long enough to make collisions
+/// negligible.
+const NODE_ID_BITS: u32 = 48;
 
 impl Identity {
-    /// Reads the directory's identity, or gives it one, and counts this start. A new directory of a node that is alone
-    /// gets a cluster of its own at once; of one that has `peers`, when it has found or founded it.
-    pub(crate) fn take(disk: &dyn Disk, dir: &Path, name: &str, peers: bool, chance: &mut Chance) -> Result<Identity> {
-        let known = Identity::read(disk, dir)?;
-        let was_here = known.is_some();
-        let mut identity = match known {
+    /// Loads the directory's identity, or creates one, and increments the incarnation. A new
+    /// standalone node gets a cluster id immediately. A node with peers gets one when it joins or
+    /// bootstraps a cluster.
+    pub(crate) fn load_or_create(
+        disk: &dyn FileSystem,
+        dir: &Path,
+        name: &str,
+        has_peers: bool,
+        id_generator: &mut IdGenerator,
+    ) -> Result<Identity> {
+        let stored = Identity::read(disk, dir)?;
+        let existed = stored.is_some();
+        let mut identity = match stored {
             Some(identity) => identity,
-            None if is_lived_in(disk, dir)? => {
-                let what =
-                    "it is missing, and with it which node and cluster the rest of this directory belongs to: put it back".to_owned();
-                return Err(storage::Error::Corrupt { path: dir.join("identity"), at: 0, what }.into());
+            None if has_existing_data(disk, dir)? => {
+                let message = "file is missing, so the node and cluster that own this directory are unknown; restore the file".to_owned();
+                return Err(storage::Error::Corrupt { path: dir.join("identity"), offset: 0, reason: message }.into());
             }
             None => Identity {
-                cluster: (!peers).then(|| chance.number()),
-                node: NodeId(1 + (chance.number() as u64 >> (u64::BITS - NODE_BITS))),
+                cluster: (!has_peers).then(|| id_generator.next_id()),
+                node: NodeId(1 + (id_generator.next_id() as u64 >> (u64::BITS - NODE_ID_BITS))),
                 name: name.to_owned(),
                 incarnation: 0,
-                begun: !peers,
-                founders: Vec::new(),
+                bootstrap_committed: !has_peers,
+                initial_voters: Vec::new(),
                 promised_to: None,
                 has_metadata: false,
                 rpc: None,
             },
         };
-        if !(peers || identity.begun && identity.cluster.is_some()) {
-            return Err(Error::OtherCluster {
-                why: format!(
-                    "{} belongs to a node that was to join a cluster and has not yet; start it with --join HOST:PORT again, or take an empty \
-                     --data-dir for a node that is alone",
+        if !(has_peers || identity.bootstrap_committed && identity.cluster.is_some()) {
+            return Err(Error::ClusterMismatch {
+                reason: format!(
+                    "{} belongs to a node that has not finished joining a cluster; restart it with --join HOST:PORT, or use an empty --data-dir for a standalone node",
                     dir.display()
                 ),
             });
         }
-        // In a cluster a new name counts once the others have taken it.
-        if identity.name != name && (!peers || identity.cluster.is_none()) {
-            tracing::info!(was = identity.name, is = name, "the node has a new name");
+        // In a cluster, a new name takes effect only after the metadata group has accepted it.
+        if identity.name != name && (!has_peers || identity.cluster.is_none()) {
+            tracing::info!(was = identity.name, is = name, "node renamed");
             identity.name = name.to_owned();
         }
         identity.incarnation += 1;
         match identity.save(disk, dir) {
-            // Only others count the starts. What is here can be read.
-            Err(error @ Error::Storage(storage::Error::DiskFull { .. })) if was_here && !peers => {
-                tracing::warn!(%error, "the node starts all the same");
+            // Only peers use the incarnation, so a standalone node can start on a full disk and
+            // serve reads.
+            Err(error @ Error::Storage(storage::Error::DiskFull { .. })) if existed && !has_peers => {
+                tracing::warn!(%error, "failed to save node identity; starting anyway");
             }
             saved => saved?,
         }
         Ok(identity)
     }
 
-    /// What the directory says, if it says anything.
-    pub(crate) fn read(disk: &dyn Disk, dir: &Path) -> Result<Option<Identity>> {
+    /// Reads the identity file. Returns `None` if it does not exist.
+    pub(crate) fn read(disk: &dyn FileSystem, dir: &Path) -> Result<Option<Identity>> {
         let path = dir.join("identity");
-        let Some(payload) = load(disk, &path, StateFile::Identity)? else { return Ok(None) };
-        let identity = serde_json::from_slice(&payload).map_err(|e| storage::Error::Corrupt { path, at: 0, what: e.to_string() })?;
+        let Some(payload) = load(disk, &path, StateFileKind::Identity)? else { return Ok(None) };
+        let identity = serde_json::from_slice(&payload).map_err(|e| storage::Error::Corrupt { path, offset: 0, reason: e.to_string() })?;
         Ok(Some(identity))
     }
 
-    /// Keeps it durably.
-    pub(crate) fn save(&self, disk: &dyn Disk, dir: &Path) -> Result<()> {
-        let payload = serde_json::to_vec(self).expect("writing to memory");
-        save(disk, &dir.join("identity"), StateFile::Identity, &payload)
+    /// Writes the identity file durably.
+    pub(crate) fn save(&self, disk: &dyn FileSystem, dir: &Path) -> Result<()> {
+        let payload = serde_json::to_vec(self).expect("in-memory serialization cannot fail");
+        save(disk, &dir.join("identity"), StateFileKind::Identity, &payload)
     }
 }
 
-/// Whether a data directory holds more than a new one.
-fn is_lived_in(disk: &dyn Disk, dir: &Path) -> Result<bool> {
-    let names = |folder: PathBuf| disk.list(&folder).map_err(|e| storage::Error::io("list", folder, e));
-    // A folder may be a disk of its own, which has a folder of its own.
-    Ok(!names(dir.join("meta").join("wal"))?.is_empty() || names(dir.join("shards"))?.iter().any(|folder| shard_of(folder).is_some()))
+/// Returns `true` if the data directory contains a metadata log or a shard.
+fn has_existing_data(disk: &dyn FileSystem, dir: &Path) -> Result<bool> {
+    let list_dir = |path: PathBuf| disk.list(&path).map_err(|e| storage::Error::io("list", path, e));
+    // `shards` may be a mount point with unrelated entries such as `lost+found`.
+    Ok(!list_dir(dir.join("meta").join("wal"))?.is_empty()
+        || list_dir(dir.join("shards"))?.iter().any(|path| parse_shard_dir(path).is_some()))
 }
 
-/// Reads the replica's number, or gives the folder the new one. The folder of another shard is refused: it has other devices' rows.
-pub(crate) fn take_replica(disk: &dyn Disk, dir: &Path, shard: ShardId, new: ReplicaId) -> Result<ReplicaId> {
+/// Loads the replica id from `dir`, or stores `new_id` if there is none. Fails if `dir` belongs to
+/// a different shard, because it then holds the rows of other devices.
+pub(crate) fn load_or_create_replica_id(disk: &dyn FileSystem, dir: &Path, shard: ShardId, new_id: ReplicaId) -> Result<ReplicaId> {
     let path = dir.join("replica");
-    let Some(payload) = load_to_go_on(disk, &path, StateFile::Replica)? else {
-        save(disk, &path, StateFile::Replica, &[new.0.to_le_bytes().as_slice(), &shard.0.to_le_bytes()].concat())?;
-        return Ok(new);
+    let Some(payload) = load_and_sync(disk, &path, StateFileKind::Replica)? else {
+        save(disk, &path, StateFileKind::Replica, &[new_id.0.to_le_bytes().as_slice(), &shard.0.to_le_bytes()].concat())?;
+        return Ok(new_id);
     };
-    let wrong = |what: String| storage::Error::Corrupt { path: path.clone(), at: 0, what };
-    let (number, rest) = payload.split_first_chunk().ok_or_else(|| wrong("it is no replica's number".to_owned()))?;
-    match rest.first_chunk().map(|of| ShardId(u32::from_le_bytes(*of))) {
-        Some(of) if of != shard => {
-            Err(wrong(format!("this is the folder of shard {of}: put it back, and that of shard {shard} here")).into())
+    let corrupt = |message: String| storage::Error::Corrupt { path: path.clone(), offset: 0, reason: message };
+    let (id_bytes, rest) = payload.split_first_chunk().ok_or_else(|| corrupt("invalid replica id".to_owned()))?;
+    match rest.first_chunk().map(|stored_shard| ShardId(u32::from_le_bytes(*stored_shard))) {
+        Some(stored_shard) if stored_shard != shard => {
+            Err(corrupt(format!("directory belongs to shard {stored_shard}; move it back and restore the directory of shard {shard} here"))
+                .into())
         }
-        _ => Ok(ReplicaId(u128::from_le_bytes(*number))),
+        _ => Ok(ReplicaId(u128::from_le_bytes(*id_bytes))),
     }
 }
 
-/// The replicas that were opened in a data directory and have not left it.
+/// The replicas that were opened in a data directory and not removed since, stored in
+/// `DIR/replicas`.
 pub(crate) struct KnownReplicas {
-    disk: Arc<dyn Disk>,
+    disk: Arc<dyn FileSystem>,
     path: PathBuf,
-    numbers: Mutex<BTreeMap<ShardId, ReplicaId>>,
+    replica_ids: Mutex<BTreeMap<ShardId, ReplicaId>>,
 }
 
-/// Stands for a number that is not known any more.
+/// Placeholder for a replica whose id is no longer known. It matches every id.
 const ANY_REPLICA: ReplicaId = ReplicaId(0);
 
 impl KnownReplicas {
-    /// Reads the list; a data directory of an older program has none.
-    pub(crate) fn open(disk: Arc<dyn Disk>, dir: &Path) -> Result<KnownReplicas> {
+    /// Loads the list. It is empty for a data directory written by an older version.
+    pub(crate) fn open(disk: Arc<dyn FileSystem>, dir: &Path) -> Result<KnownReplicas> {
         let path = dir.join("replicas");
-        let numbers = match load(&*disk, &path, StateFile::Replicas)? {
-            Some(payload) => {
-                serde_json::from_slice(&payload).map_err(|e| storage::Error::Corrupt { path: path.clone(), at: 0, what: e.to_string() })?
-            }
+        let replica_ids = match load(&*disk, &path, StateFileKind::Replicas)? {
+            Some(payload) => serde_json::from_slice(&payload).map_err(|e| storage::Error::Corrupt {
+                path: path.clone(),
+                offset: 0,
+                reason: e.to_string(),
+            })?,
             None => BTreeMap::new(),
         };
-        Ok(KnownReplicas { disk, path, numbers: Mutex::new(numbers) })
+        Ok(KnownReplicas { disk, path, replica_ids: Mutex::new(replica_ids) })
     }
 
-    /// Whether any was.
-    pub(crate) fn any(&self) -> bool {
-        !self.numbers.lock().is_empty()
+    /// Returns `true` if the list contains at least one replica.
+    pub(crate) fn has_replicas(&self) -> bool {
+        !self.replica_ids.lock().is_empty()
     }
 
-    /// Their shards.
+    /// Returns the shards of all listed replicas.
     pub(crate) fn shards(&self) -> Vec<ShardId> {
-        self.numbers.lock().keys().copied().collect()
+        self.replica_ids.lock().keys().copied().collect()
     }
 
-    /// The replica of a shard that was here last.
+    /// Returns the id of the most recent local replica of `shard`.
     pub(crate) fn get(&self, shard: ShardId) -> Option<ReplicaId> {
-        self.numbers.lock().get(&shard).copied()
+        self.replica_ids.lock().get(&shard).copied()
     }
 
-    /// Whether this replica of a shard was here last.
-    pub(crate) fn is(&self, shard: ShardId, replica: ReplicaId) -> bool {
+    /// Returns `true` if `replica` is the most recent local replica of `shard`.
+    pub(crate) fn contains(&self, shard: ShardId, replica: ReplicaId) -> bool {
         self.get(shard).is_some_and(|known| known == replica || known == ANY_REPLICA)
     }
 
-    /// Takes shards for ones that were here, where the list itself is gone.
-    pub(crate) fn assume(&self, shards: impl IntoIterator<Item = ShardId>) {
-        let mut numbers = self.numbers.lock();
+    /// Marks `shards` as previously present, with unknown replica ids. Used when the list itself is
+    /// missing.
+    pub(crate) fn assume_present(&self, shards: impl IntoIterator<Item = ShardId>) {
+        let mut replica_ids = self.replica_ids.lock();
         for shard in shards {
-            numbers.entry(shard).or_insert(ANY_REPLICA);
+            replica_ids.entry(shard).or_insert(ANY_REPLICA);
         }
     }
 
-    /// A replica was opened.
-    pub(crate) fn note(&self, shard: ShardId, replica: ReplicaId) -> Result<()> {
-        self.change(|numbers| numbers.insert(shard, replica) != Some(replica))
+    /// Durably records that a replica was opened.
+    pub(crate) fn insert(&self, shard: ShardId, replica: ReplicaId) -> Result<()> {
+        self.update(|replica_ids| replica_ids.insert(shard, replica) != Some(replica))
     }
 
-    /// It leaves.
-    pub(crate) fn forget(&self, shard: ShardId) -> Result<()> {
-        self.change(|numbers| numbers.remove(&shard).is_some())
+    /// Durably removes the replica of `shard` from the list.
+    pub(crate) fn remove(&self, shard: ShardId) -> Result<()> {
+        self.update(|replica_ids| replica_ids.remove(&shard).is_some())
     }
 
-    fn change(&self, change: impl FnOnce(&mut BTreeMap<ShardId, ReplicaId>) -> bool) -> Result<()> {
-        let mut numbers = self.numbers.lock();
-        let mut changed = numbers.clone();
-        if change(&mut changed) {
-            let payload = serde_json::to_vec(&changed).expect("writing to memory");
-            save(&*self.disk, &self.path, StateFile::Replicas, &payload)?;
-            *numbers = changed;
+    fn update(&self, update: impl FnOnce(&mut BTreeMap<ShardId, ReplicaId>) -> bool) -> Result<()> {
+        let mut replica_ids = self.replica_ids.lock();
+        let mut updated = replica_ids.clone();
+        if update(&mut updated) {
+            let payload = serde_json::to_vec(&updated).expect("in-memory serialization cannot fail");
+            save(&*self.disk, &self.path, StateFileKind::Replicas, &payload)?;
+            *replica_ids = updated;
         }
         Ok(())
     }
 }
 
-/// Where this node's numbers come from: a seed, so that a simulation can be played again.
+/// Generator of cluster, node and replica ids. It is seeded so that a simulation can be replayed.
 #[derive(Debug)]
-pub(crate) struct Chance(StdRng);
+pub(crate) struct IdGenerator(StdRng);
 
-impl Chance {
-    pub(crate) fn new(seed: u64) -> Chance {
-        Chance(StdRng::seed_from_u64(seed))
+impl IdGenerator {
+    pub(crate) fn new(seed: u64) -> IdGenerator {
+        IdGenerator(StdRng::seed_from_u64(seed))
     }
 
-    /// A number with the shape of a random UUID.
-    pub(crate) fn number(&mut self) -> u128 {
+    /// Returns an id in the format of a random UUID.
+    pub(crate) fn next_id(&mut self) -> u128 {
         uuid::Builder::from_random_bytes(self.0.random()).into_uuid().as_u128()
     }
 }

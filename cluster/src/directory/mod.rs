@@ -1,12 +1,13 @@
-//! A node's data directory, and the disk under it. What a shard keeps there is `storage`'s.
+//! A node's data directory and the disk that holds it. The contents of a shard are managed by the
+//! `storage` crate.
 //!
-//! | file | answers |
+//! | Module | Purpose |
 //! |---|---|
-//! | `identity` | whose is it? |
-//! | `state_file` | small files that are read and written whole |
-//! | `check` | what does that of a stopped node lack? |
-//! | `room`, `watchdog` | is there room for more log? does the disk hang? |
-//! | `blocking` | work that waits for the disk, apart from heartbeats |
+//! | `identity` | Cluster, node and replica ids |
+//! | `state_file` | Small files that are read and replaced atomically |
+//! | `disk_space` | Free space monitoring |
+//! | `watchdog` | Disk stall detection |
+//! | `blocking` | Blocking disk I/O that must not delay heartbeats |
 
 pub(crate) mod blocking;
 pub(crate) mod check;

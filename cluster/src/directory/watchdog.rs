@@ -1,7 +1,9 @@
-//! Notices that this node's disk hangs. Nothing else would: its groups go on with their heartbeats, and it answers who asks whether it is there.
+//! Disk stall detection. Nothing else would notice a stalled disk, because the node keeps sending
+//! Raft heartbeats and responding to liveness probes.
 //!
-//! First the node gives what it leads to others, and goes on if the disk does. Then it stops, so that its replicas are made anew elsewhere;
-//! but not where the others cannot go on without it. A node that is alone has no watchdog.
+//! On a stall, the node first transfers leadership away, and resumes if the disk recovers. If the
+//! stall persists, the node stops so that its replicas are rebuilt elsewhere, unless the other
+//! nodes need it for a quorum. A standalone node has no watchdog.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,62 +11,63 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use prometheus_client::metrics::gauge::Gauge;
-use storage::disk::WatchedDisk;
+use storage::disk::MonitoredFileSystem;
 
 use crate::health::Health;
 
-/// Between two looks, by which it counts.
+/// Interval between checks. Stall durations are counted in ticks.
 const TICK: Duration = Duration::from_secs(1);
-/// A disk hangs once a write or a sync has taken so many.
-const HANGS_AFTER: u64 = 10;
-/// The node stops after so many.
-const STOPS_AFTER: u64 = 60;
+/// The disk is considered stalled once a write or sync has taken this many ticks.
+const STALL_THRESHOLD_TICKS: u64 = 10;
+/// The node stops once a stall has lasted this many ticks.
+const STOP_THRESHOLD_TICKS: u64 = 60;
 
-/// What watches a node's disk.
-pub(crate) struct Watchdog {
+/// Detects stalls of the node's disk.
+pub(crate) struct DiskWatchdog {
     dir: PathBuf,
     health: Arc<Health>,
-    /// Seconds that the oldest of them under way has taken.
-    waited: Gauge,
+    /// Age of the oldest in-flight write or sync, in seconds.
+    stall_seconds: Gauge,
     is_dispensable: AtomicBool,
 }
 
-impl Watchdog {
-    pub(crate) fn new(dir: PathBuf, health: Arc<Health>, waited: Gauge) -> Arc<Watchdog> {
-        Arc::new(Watchdog { dir, health, waited, is_dispensable: AtomicBool::new(false) })
+impl DiskWatchdog {
+    pub(crate) fn new(dir: PathBuf, health: Arc<Health>, stall_seconds: Gauge) -> Arc<DiskWatchdog> {
+        Arc::new(DiskWatchdog { dir, health, stall_seconds, is_dispensable: AtomicBool::new(false) })
     }
 
-    /// Takes note whether all groups have a majority without this node.
-    pub(crate) fn note_dispensable(&self, is_dispensable: bool) {
+    /// Records whether all Raft groups have a quorum without this node.
+    pub(crate) fn set_dispensable(&self, is_dispensable: bool) {
         self.is_dispensable.store(is_dispensable, Ordering::Relaxed);
     }
 
-    /// Watches until it is gone, on a thread of its own: any other may wait for the disk.
-    pub(crate) fn watch(self: &Arc<Watchdog>, disk: Arc<WatchedDisk>) -> std::io::Result<()> {
+    /// Starts monitoring `disk` until the watchdog is dropped. Uses a dedicated thread, because any
+    /// other thread may be blocked on the disk.
+    pub(crate) fn spawn(self: &Arc<DiskWatchdog>, disk: Arc<MonitoredFileSystem>) -> std::io::Result<()> {
         let watchdog = Arc::downgrade(self);
-        let looks = move || {
-            while Weak::upgrade(&watchdog).map(|watchdog| watchdog.note(disk.tick())).is_some() {
+        let poll_loop = move || {
+            while Weak::upgrade(&watchdog).map(|watchdog| watchdog.record_stall(disk.tick())).is_some() {
                 std::thread::sleep(TICK);
             }
         };
-        std::thread::Builder::new().name("watchdog".to_owned()).spawn(looks).map(drop)
+        std::thread::Builder::new().name("watchdog".to_owned()).spawn(poll_loop).map(drop)
     }
 
-    /// Whether the disk hangs now.
-    pub(crate) fn hangs(&self) -> bool {
-        self.waited.get() >= HANGS_AFTER as i64
+    /// Returns `true` if the disk is currently stalled.
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.stall_seconds.get() >= STALL_THRESHOLD_TICKS as i64
     }
 
-    fn note(&self, waited: u64) {
-        let (dir, hung) = (self.dir.display(), self.hangs());
-        self.waited.set(waited as i64);
-        match (hung, self.hangs()) {
-            (false, true) => tracing::warn!(%dir, seconds = waited, "the disk does not answer: what this node leads is given to others"),
-            (true, false) => tracing::info!(%dir, "the disk answers again"),
+    fn record_stall(&self, stall_seconds: u64) {
+        let (dir, was_stalled) = (self.dir.display(), self.is_stalled());
+        self.stall_seconds.set(stall_seconds as i64);
+        match (was_stalled, self.is_stalled()) {
+            (false, true) => tracing::warn!(%dir, seconds = stall_seconds, "disk is stalled; transferring leadership away"),
+            (true, false) => tracing::info!(%dir, "disk recovered from stall"),
             _ => {}
         }
-        if waited >= STOPS_AFTER && self.is_dispensable.load(Ordering::Relaxed) {
-            self.health.stop(format!("the disk of {dir} has not answered for {waited} s: look at it, then start the node again"));
+        if stall_seconds >= STOP_THRESHOLD_TICKS && self.is_dispensable.load(Ordering::Relaxed) {
+            self.health.stop(format!("disk of {dir} has been stalled for {stall_seconds} s; check the disk, then restart the node"));
         }
     }
 }
@@ -74,15 +77,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_goes_on_with_a_disk_that_has_hung_and_stops_with_one_that_stays_so() {
+    fn node_survives_a_short_stall_and_stops_on_a_persistent_one() {
         let health = Arc::new(Health::new());
-        let watchdog = Watchdog::new(PathBuf::from("/data"), health.clone(), Gauge::default());
-        let after = |waited| {
-            watchdog.note(waited);
-            (watchdog.hangs(), health.stopped().is_some())
+        let watchdog = DiskWatchdog::new(PathBuf::from("/data"), health.clone(), Gauge::default());
+        let after = |stall_seconds| {
+            watchdog.record_stall(stall_seconds);
+            (watchdog.is_stalled(), health.stop_reason().is_some())
         };
-        assert_eq!(after(60), (true, false), "nobody could take its place");
-        watchdog.note_dispensable(true);
+        assert_eq!(after(60), (true, false), "the node is needed for a quorum");
+        watchdog.set_dispensable(true);
         assert_eq!([9, 10, 59, 0, 60].map(after), [(false, false), (true, false), (true, false), (false, false), (true, true)]);
     }
 }

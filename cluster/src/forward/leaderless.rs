@@ -1,9 +1,13 @@
-//! Requests that have found no leader of their shard, and wait to try again.
+//! Retry queue for requests whose shard has no known leader.
 //!
-//! They come by the thousand, one for each device that is connected, and the nodes that they would ask are busy with an election. So
-//! they try in turn, one every [`TRY_AGAIN`] however many wait, and all go on once one of them has had an answer. Nobody waits for
-//! another's try to end: it may hang, or be long work. And nobody waits for its turn for long: else that would always be the turn of one whose
-//! time is nearly up.
+//! There may be thousands of such requests, one per connected device, while the nodes that they
+//! would contact are busy with an election. Requests therefore retry one at a time, every
+//! [`RETRY_INTERVAL`] regardless of the queue length, and all resume as soon as one gets a
+//! response.
+//!
+//! A request never waits for another's attempt to finish, since that attempt may hang or be slow.
+//! The time spent in the queue is limited too; otherwise the head of the queue would always be a
+//! request that is about to time out.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -15,106 +19,109 @@ use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// Between two tries at a shard that nobody leads.
-pub(crate) const TRY_AGAIN: Duration = Duration::from_millis(20);
+/// Interval between two attempts on a leaderless shard.
+pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A request tries after so long, whoever's turn it is.
-const OUT_OF_TURN: Duration = Duration::from_secs(3);
+/// Maximum time in the queue. After it, a request retries regardless of its position.
+const MAX_QUEUE_WAIT: Duration = Duration::from_secs(3);
 
-/// A leader that has ended is replaced within this.
-const ELECTION: Duration = Duration::from_secs(1);
+/// Expected maximum time to replace a dead leader.
+const ELECTION_DURATION: Duration = Duration::from_secs(1);
 
-/// Who waits, by shard.
+/// The retry queues of all shards.
 #[derive(Default)]
-pub(crate) struct Leaderless {
-    queues: Mutex<HashMap<ShardId, Weak<Queue>>>,
+pub(crate) struct RetryQueues {
+    queues: Mutex<HashMap<ShardId, Weak<RetryQueue>>>,
 }
 
-/// Those that wait for one shard. It ends with the last of them.
-pub(crate) struct Queue {
-    tries: Mutex<Tries>,
-    /// Fair: the one that has waited longest is next.
-    turn: tokio::sync::Mutex<()>,
-    answered: Notify,
+/// The requests that are waiting for one shard's leader. Dropped with the last of them.
+pub(crate) struct RetryQueue {
+    attempts: Mutex<AttemptSeries>,
+    /// A fair lock: the request that has waited longest retries next.
+    retry_slot: tokio::sync::Mutex<()>,
+    leader_found: Notify,
 }
 
-/// Tries that follow each other without an answer.
+/// A series of consecutive failed attempts.
 #[derive(Clone, Copy)]
-struct Tries {
+struct AttemptSeries {
     first: Instant,
     last: Instant,
 }
 
-impl Tries {
-    fn from(now: Instant) -> Tries {
-        Tries { first: now, last: now }
+impl AttemptSeries {
+    fn starting_at(now: Instant) -> AttemptSeries {
+        AttemptSeries { first: now, last: now }
     }
 
-    /// Takes note of one that has failed. After a while without any, such as during one request's long work, it is the first of others.
-    fn note_failed(&mut self, now: Instant) {
-        if now > self.last + ELECTION {
-            *self = Tries::from(now);
+    /// Records a failed attempt. After a long gap between attempts, for example during one slow
+    /// request, a new series starts.
+    fn record_failure(&mut self, now: Instant) {
+        if now > self.last + ELECTION_DURATION {
+            *self = AttemptSeries::starting_at(now);
         }
     }
 }
 
-impl Leaderless {
-    /// The queue of a shard, for a request to keep until it ends.
-    pub(crate) fn join(&self, shard: ShardId) -> Arc<Queue> {
+impl RetryQueues {
+    /// Returns the shard's queue. The request holds it until it completes.
+    pub(crate) fn join(&self, shard: ShardId) -> Arc<RetryQueue> {
         let mut queues = self.queues.lock();
         queues.get(&shard).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let tries = Mutex::new(Tries::from(Instant::now()));
-            let queue = Arc::new(Queue { tries, turn: tokio::sync::Mutex::new(()), answered: Notify::new() });
+            let attempts = Mutex::new(AttemptSeries::starting_at(Instant::now()));
+            let queue = Arc::new(RetryQueue { attempts, retry_slot: tokio::sync::Mutex::new(()), leader_found: Notify::new() });
             queues.insert(shard, Arc::downgrade(&queue));
             queue
         })
     }
 
-    /// Whether requests have waited for a leader of this shard for longer than an election takes, and still do.
+    /// Returns whether requests are still waiting for this shard's leader after more than an
+    /// election's duration.
     pub(crate) fn is_stalled(&self, shard: ShardId, now: Instant) -> bool {
         let queue = self.queues.lock().get(&shard).and_then(Weak::upgrade);
-        queue.is_some_and(|queue| now > queue.tries.lock().first + ELECTION && queue.turn.try_lock().is_err())
+        queue.is_some_and(|queue| now > queue.attempts.lock().first + ELECTION_DURATION && queue.retry_slot.try_lock().is_err())
     }
 }
 
-impl Queue {
-    /// Returns when the caller is to try again. It is counted in `waiting` for so long.
-    pub(crate) async fn next_try(&self, waiting: &Gauge) {
-        let _counted = Counted::new(waiting);
-        self.tries.lock().note_failed(Instant::now());
-        let in_turn = async {
-            let _turn = self.turn.lock().await;
-            // From the last try on, not from now: those before in the queue may have given up during their turns.
-            let last = self.tries.lock().last;
-            tokio::time::sleep_until(last + TRY_AGAIN).await;
-            self.tries.lock().last = Instant::now();
+impl RetryQueue {
+    /// Waits until the caller should retry, and counts it in the `waiting` gauge meanwhile.
+    pub(crate) async fn wait_for_retry(&self, waiting: &Gauge) {
+        let _gauge_guard = GaugeGuard::new(waiting);
+        self.attempts.lock().record_failure(Instant::now());
+        let queued_retry = async {
+            let _slot = self.retry_slot.lock().await;
+            // Measure from the last attempt rather than from now: requests ahead in the queue may
+            // have been cancelled while they held the lock.
+            let last = self.attempts.lock().last;
+            tokio::time::sleep_until(last + RETRY_INTERVAL).await;
+            self.attempts.lock().last = Instant::now();
         };
         tokio::select! {
             biased;
-            () = self.answered.notified() => {}
-            () = in_turn => {}
-            () = tokio::time::sleep(OUT_OF_TURN) => {}
+            () = self.leader_found.notified() => {}
+            () = queued_retry => {}
+            () = tokio::time::sleep(MAX_QUEUE_WAIT) => {}
         }
     }
 
-    /// Tells all who wait that somebody answers for the shard again.
-    pub(crate) fn answered(&self) {
-        *self.tries.lock() = Tries::from(Instant::now());
-        self.answered.notify_waiters();
+    /// Wakes all waiters because the shard has a responsive leader again.
+    pub(crate) fn notify_leader_found(&self) {
+        *self.attempts.lock() = AttemptSeries::starting_at(Instant::now());
+        self.leader_found.notify_waiters();
     }
 }
 
-/// One more in a gauge, until it is dropped.
-struct Counted<'a>(&'a Gauge);
+/// Increments a gauge until dropped.
+struct GaugeGuard<'a>(&'a Gauge);
 
-impl Counted<'_> {
-    fn new(gauge: &Gauge) -> Counted<'_> {
+impl GaugeGuard<'_> {
+    fn new(gauge: &Gauge) -> GaugeGuard<'_> {
         gauge.inc();
-        Counted(gauge)
+        GaugeGuard(gauge)
     }
 }
 
-impl Drop for Counted<'_> {
+impl Drop for GaugeGuard<'_> {
     fn drop(&mut self) {
         self.0.dec();
     }
@@ -128,51 +135,51 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_thousand_try_as_often_as_one_and_all_go_on_with_the_first_answer() {
-        let (began, queue, waiting) = (Instant::now(), Leaderless::default().join(ShardId(0)), Gauge::default());
-        let mut requests: FuturesUnordered<_> = (0..1_000).map(|_| queue.next_try(&waiting).boxed()).collect();
-        for tries in 1..=5 {
+    async fn retry_rate_is_independent_of_queue_length_and_first_response_wakes_all() {
+        let (started, queue, waiting) = (Instant::now(), RetryQueues::default().join(ShardId(0)), Gauge::default());
+        let mut requests: FuturesUnordered<_> = (0..1_000).map(|_| queue.wait_for_retry(&waiting).boxed()).collect();
+        for attempts in 1..=5 {
             requests.next().await;
-            assert!(began.elapsed() >= tries * TRY_AGAIN);
+            assert!(started.elapsed() >= attempts * RETRY_INTERVAL);
         }
         assert_eq!(waiting.get(), 995);
-        queue.answered();
+        queue.notify_leader_found();
         assert!(requests.into_iter().all(|request| request.now_or_never().is_some()));
         assert_eq!(waiting.get(), 0);
     }
 
     #[tokio::test]
-    async fn somebody_tries_though_each_gives_up_before_a_whole_turn_is_over() {
-        let (queue, waiting) = (Leaderless::default().join(ShardId(0)), Gauge::default());
+    async fn retry_happens_even_if_every_waiter_times_out_early() {
+        let (queue, waiting) = (RetryQueues::default().join(ShardId(0)), Gauge::default());
         for _ in 0..10 {
-            if tokio::time::timeout(TRY_AGAIN / 4, queue.next_try(&waiting)).await.is_ok() {
+            if tokio::time::timeout(RETRY_INTERVAL / 4, queue.wait_for_retry(&waiting)).await.is_ok() {
                 return;
             }
         }
-        panic!("nobody has tried");
+        panic!("no request was allowed to retry");
     }
 
     #[test]
-    fn a_failure_long_after_the_last_try_is_the_first_of_others() {
-        let began = Instant::now();
-        let mut tries = Tries::from(began);
-        tries.note_failed(began + ELECTION);
-        assert_eq!(tries.first, began);
-        tries.note_failed(began + 2 * ELECTION);
-        assert_eq!(tries.first, began + 2 * ELECTION);
+    fn failure_after_a_long_gap_starts_a_new_series() {
+        let started = Instant::now();
+        let mut attempts = AttemptSeries::starting_at(started);
+        attempts.record_failure(started + ELECTION_DURATION);
+        assert_eq!(attempts.first, started);
+        attempts.record_failure(started + 2 * ELECTION_DURATION);
+        assert_eq!(attempts.first, started + 2 * ELECTION_DURATION);
     }
 
     #[tokio::test]
-    async fn a_shard_is_stalled_after_an_election_has_had_its_time_and_while_somebody_waits() {
-        let (leaderless, waiting, began) = (Leaderless::default(), Gauge::default(), Instant::now());
-        let stalled = |now| [0, 1].map(|shard| leaderless.is_stalled(ShardId(shard), now));
-        let queue = leaderless.join(ShardId(0));
-        let (turn, mut request) = (queue.turn.lock().await, queue.next_try(&waiting).boxed());
+    async fn shard_is_stalled_while_requests_wait_longer_than_an_election() {
+        let (queues, waiting, started) = (RetryQueues::default(), Gauge::default(), Instant::now());
+        let stalled = |now| [0, 1].map(|shard| queues.is_stalled(ShardId(shard), now));
+        let queue = queues.join(ShardId(0));
+        let (retry_slot, mut request) = (queue.retry_slot.lock().await, queue.wait_for_retry(&waiting).boxed());
         assert!(poll!(&mut request).is_pending());
-        let later = Instant::now() + 2 * ELECTION;
-        assert_eq!([began, later].map(stalled), [[false, false], [true, false]]);
-        // It is at its try, which may be long work of a leader.
-        drop(turn);
+        let later = Instant::now() + 2 * ELECTION_DURATION;
+        assert_eq!([started, later].map(stalled), [[false, false], [true, false]]);
+        // The request is now executing, which may take long even on a healthy leader.
+        drop(retry_slot);
         request.await;
         assert_eq!(stalled(later), [false, false]);
     }

@@ -1,9 +1,12 @@
-//! The way of a write, or of another request, to the leader of its shard: find it, send, and once more per new leader.
+//! Routing of writes and other requests to a shard's leader, with retries when the leader changes.
 //!
-//! A write that loses its leader may or may not be stored. It is sent again under the same origin and sequence, so the
-//! shard's retry table answers it with its first outcome and nothing is stored twice (docs/rules.md#6). When the time is
-//! up the outcome is unknown, and the answer says so.
-//! Writes that go to another node wait for it together (`outbox.rs`); those that find no leader try in turn (`leaderless.rs`).
+//! A write whose leader fails may or may not have been stored. It is resent with the same producer
+//! id and sequence, so the shard's idempotency table returns the original outcome and nothing is
+//! stored twice (docs/rules.md#6). If the deadline passes first, the error reports that the outcome
+//! is unknown.
+//!
+//! Writes to a remote leader are batched (`routing::write_batcher`). Requests that find no leader
+//! wait in `routing::retry_queue`.
 
 mod leaderless;
 mod outbox;
@@ -20,376 +23,404 @@ use futures::stream::FuturesUnordered;
 use model::{Epoch, LogIndex, NodeId, ReplicaId, ShardId, Term};
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
-use storage::WritePart;
+use storage::ShardWrite;
 use storage::entry::{Entry, encode_write};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use self::leaderless::{Leaderless, TRY_AGAIN};
-use self::outbox::Outbox;
-use crate::directory::blocking::blocking;
+use self::leaderless::{RETRY_INTERVAL, RetryQueues};
+use self::outbox::WriteBatcher;
+use crate::directory::blocking::run_blocking;
 use crate::group::{self, GroupId};
-use crate::node::{Applied, Cluster};
-use crate::peer::Lane;
+use crate::node::{ApplyResult, Cluster};
+use crate::peer::ConnectionClass;
 use crate::replica::Replica;
-use crate::replica::pieces::{PART_OVERHEAD_BYTES, bytes_of};
+use crate::replica::pieces::{WRITE_OVERHEAD_BYTES, encoded_size};
 use crate::{Error, Result};
 
-/// How long a request may look for a leader that takes it: a few elections.
+/// Maximum time for a request to find a leader that accepts it; long enough for a few elections.
 pub(crate) const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a node may take to say who leads.
-const ASK_TIMEOUT: Duration = Duration::from_millis(500);
-/// Once a node has said who leads, others may name a newer leader for so long.
-const NEWER_WITHIN: Duration = Duration::from_millis(50);
+/// Timeout for a leader lookup on one node.
+const LEADER_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
+/// After one node has named a leader, the time to wait for other nodes to name a newer one.
+const NEWER_LEADER_GRACE: Duration = Duration::from_millis(50);
 
-/// Who leads a shard, as a node with a replica of it sees that.
+/// The status of a Raft group as seen by one node's replica.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Leading {
+pub(crate) struct ReplicaStatus {
     pub(crate) leader: Option<NodeId>,
     pub(crate) term: Term,
-    /// The number of this node's replica, if it has one.
+    /// The id of this node's replica, if it has one.
     pub(crate) replica: Option<ReplicaId>,
-    /// The members that vote; empty while that is changing.
+    /// The voters; empty during a membership change.
     pub(crate) voters: Vec<NodeId>,
-    /// The sets of voters by the newest membership in its log: two while they change, and a majority of each decides.
+    /// The voter sets of the latest membership in the log. During a change there are two, and a
+    /// quorum of each is required.
     pub(crate) voter_sets: Vec<BTreeSet<NodeId>>,
-    /// All members by that membership, those that only learn included.
+    /// All nodes in that membership, including learners.
     #[serde(default)]
     pub(crate) members: Vec<NodeId>,
-    /// Whether it has this node's replica by its number.
-    #[serde(default = "is_named")]
-    pub(crate) is_named: bool,
-    /// Term and index of the last entry of this node's log, if it has one.
+    /// Whether that membership contains this node's replica id.
+    #[serde(default = "default_in_membership")]
+    pub(crate) is_in_membership: bool,
+    /// Term and index of the last entry in this node's log, if any.
     #[serde(default)]
-    pub(crate) last: Option<(u64, u64)>,
-    /// What this node's replica has; older programs do not say.
+    pub(crate) last_log_id: Option<(u64, u64)>,
+    /// Catch-up progress of this node's replica. Older versions omit it.
     #[serde(default)]
-    pub(crate) has: Option<Has>,
-    /// Why this node's replica takes no part, if it has one that does not.
+    pub(crate) progress: Option<ReplicaProgress>,
+    /// The reason why this node's replica has stopped, if it has.
     #[serde(default)]
-    pub(crate) stopped: Option<String>,
-    /// The version of its replica's range, and whether that still keeps a half that was split off; older programs do not say.
+    pub(crate) stop_reason: Option<String>,
+    /// The version of the replica's hash range, and whether the replica still holds the half that
+    /// was split off. Older versions omit it.
     #[serde(default)]
     pub(crate) range: Option<(Epoch, bool)>,
-    /// Whether it had a replica whose folder has gone.
+    /// Whether this node had a replica whose directory is now missing.
     #[serde(default)]
-    pub(crate) is_gone: bool,
+    pub(crate) is_dir_missing: bool,
 }
 
-/// How much of its shard a replica has.
+/// Catch-up progress of a replica.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Has {
-    /// The last entry applied, if all files that the entries up to there brought are here.
-    pub(crate) whole: Option<LogIndex>,
-    /// Bytes of files that it has received since it was opened.
-    pub(crate) received: u64,
+pub(crate) struct ReplicaProgress {
+    /// The last applied index, provided that all files referenced up to that index are present.
+    pub(crate) complete_index: Option<LogIndex>,
+    /// Bytes of files received since the replica was opened.
+    pub(crate) received_bytes: u64,
 }
 
-impl Has {
-    /// The most that either has.
-    pub(crate) fn most(self, other: Has) -> Has {
-        Has { whole: self.whole.max(other.whole), received: self.received.max(other.received) }
+impl ReplicaProgress {
+    /// Returns the field-wise maximum.
+    pub(crate) fn field_max(self, other: ReplicaProgress) -> ReplicaProgress {
+        ReplicaProgress {
+            complete_index: self.complete_index.max(other.complete_index),
+            received_bytes: self.received_bytes.max(other.received_bytes),
+        }
     }
 }
 
-/// Older programs do not say.
-fn is_named() -> bool {
+/// The default for responses from older versions, which omit the field.
+fn default_in_membership() -> bool {
     true
 }
 
-/// What waits to be handed on, and to whom.
+/// The leader cache and the queues of requests that are waiting to be forwarded.
 #[derive(Default)]
-pub(crate) struct Forwards {
+pub(crate) struct RoutingState {
     leaders: RwLock<HashMap<ShardId, NodeId>>,
-    pub(crate) outboxes: Mutex<HashMap<(ShardId, NodeId), Arc<Outbox>>>,
-    leaderless: Leaderless,
+    pub(crate) batchers: Mutex<HashMap<(ShardId, NodeId), Arc<WriteBatcher>>>,
+    retry_queues: RetryQueues,
 }
 
 impl Cluster {
-    /// Who leads a shard, as far as this node knows.
+    /// Returns the shard's leader, if this node knows it.
     pub fn leader(&self, shard: ShardId) -> Option<NodeId> {
-        match self.takes_part(shard) {
+        match self.running_replica(shard) {
             Some(replica) => replica.leader(),
-            // What others said of a replica that takes no part is old.
-            None => self.forwards.leaders.read().get(&shard).copied().filter(|leader| *leader != self.node_id()),
+            // If the local replica is not running, a cached entry that names this node is stale.
+            None => self.routing.leaders.read().get(&shard).copied().filter(|leader| *leader != self.node_id()),
         }
     }
 
-    /// This node's replica of a shard, if others may rely on what it says: one that has stopped remembers the leader that it had.
-    pub(crate) fn takes_part(&self, shard: ShardId) -> Option<Arc<Replica>> {
-        let slot = self.residents.get(shard)?;
+    /// Returns the local replica of a shard if its view of the group is reliable. A stopped replica
+    /// still reports its last leader.
+    pub(crate) fn running_replica(&self, shard: ShardId) -> Option<Arc<Replica>> {
+        let slot = self.replica_manager.get(shard)?;
         let replica = slot.replica().ok()?;
-        (self.peers.is_none() || replica.stopped().is_none()).then(|| replica.clone())
+        (self.peers.is_none() || replica.stop_reason().is_none()).then(|| replica.clone())
     }
 
-    /// Who leads a shard; asks the nodes that have replicas of it where this one does not know.
+    /// Returns the shard's leader, querying the nodes that hold replicas if it is not known
+    /// locally.
     pub async fn find_leader(&self, shard: ShardId) -> Option<NodeId> {
         match self.leader(shard) {
             Some(leader) => Some(leader),
-            None => self.ask_who_leads(shard).await,
+            None => self.discover_leader(shard).await,
         }
     }
 
-    /// Who leads a shard by the newest word of the other nodes that have replicas of it.
-    pub(crate) async fn ask_who_leads(&self, shard: ShardId) -> Option<NodeId> {
+    /// Queries the other nodes that hold replicas of the shard, and returns the leader with the
+    /// highest term.
+    pub(crate) async fn discover_leader(&self, shard: ShardId) -> Option<NodeId> {
         let peers = self.peers.as_ref()?;
-        // One that moves is led where it was until the new replica has all of it.
+        // A moving shard is led from its old placement until the new replica has caught up.
         let mut holders: BTreeSet<NodeId> = self.replicas(shard).into_iter().collect();
-        holders.extend(self.metadata.state().moves.may_still_hold(shard));
+        holders.extend(self.metadata.state().operations.possible_holders(shard));
         let others = holders.into_iter().filter(|node| *node != peers.me());
-        let mut asked: FuturesUnordered<_> = others.map(|node| self.leading_within(shard, node, ASK_TIMEOUT)).collect();
-        let (mut newest, mut until) = (None::<Leading>, Instant::now() + ASK_TIMEOUT);
-        // Nobody waits for a node that hangs once others have said who leads instead.
-        while let Ok(Some(answer)) = tokio::time::timeout_at(until, asked.next()).await {
-            let Some(answer) = answer.filter(|answer| answer.leader.is_some()) else { continue };
-            if newest.as_ref().is_none_or(|newest| newest.term < answer.term) {
-                newest = Some(answer);
+        let mut lookups: FuturesUnordered<_> =
+            others.map(|node| self.probe_replica_status_with_timeout(shard, node, LEADER_LOOKUP_TIMEOUT)).collect();
+        let (mut latest, mut deadline) = (None::<ReplicaStatus>, Instant::now() + LEADER_LOOKUP_TIMEOUT);
+        // Once a leader has been named, do not wait long for unresponsive nodes.
+        while let Ok(Some(response)) = tokio::time::timeout_at(deadline, lookups.next()).await {
+            let Some(status) = response.filter(|status| status.leader.is_some()) else { continue };
+            if latest.as_ref().is_none_or(|latest| latest.term < status.term) {
+                latest = Some(status);
             }
-            until = until.min(Instant::now() + NEWER_WITHIN);
+            deadline = deadline.min(Instant::now() + NEWER_LEADER_GRACE);
         }
-        let leader = newest?.leader;
-        self.led_by(shard, leader);
+        let leader = latest?.leader;
+        self.set_cached_leader(shard, leader);
         leader
     }
 
-    /// Whether requests of this node wait for a leader of a shard, and have for longer than an election takes.
+    /// Returns whether requests on this node have been waiting for the shard's leader for longer
+    /// than an election takes.
     pub fn is_stalled(&self, shard: ShardId) -> bool {
-        self.forwards.leaderless.is_stalled(shard, Instant::now())
+        self.routing.retry_queues.is_stalled(shard, Instant::now())
     }
 
-    /// Takes note that somebody else, or nobody, leads a shard.
-    pub fn led_by(&self, shard: ShardId, leader: Option<NodeId>) {
+    /// Sets the cached leader of a shard, or clears it if `leader` is `None`.
+    pub fn set_cached_leader(&self, shard: ShardId, leader: Option<NodeId>) {
         match leader {
-            Some(node) => self.forwards.leaders.write().insert(shard, node),
-            None => self.forwards.leaders.write().remove(&shard),
+            Some(node) => self.routing.leaders.write().insert(shard, node),
+            None => self.routing.leaders.write().remove(&shard),
         };
     }
 
-    /// What this node can say about who leads. An error while it has yet to open its replica: a node that has none says so, and the
-    /// shard may be begun anew without it.
-    pub(crate) async fn leading(&self, shard: ShardId) -> Result<Leading> {
-        if let Some(replica) = self.takes_part(shard) {
-            return Ok(Leading {
+    /// Returns the status of this node's replica of a shard.
+    ///
+    /// Fails if the replica exists but is not open yet. Reporting no replica would allow recovery
+    /// to re-create the shard without it.
+    pub(crate) async fn local_replica_status(&self, shard: ShardId) -> Result<ReplicaStatus> {
+        if let Some(replica) = self.running_replica(shard) {
+            return Ok(ReplicaStatus {
                 leader: replica.leader(),
                 term: replica.term(),
                 replica: Some(replica.store().replica()),
-                voters: replica.agreed_voters(),
+                voters: replica.committed_voters(),
                 voter_sets: group::voter_sets(&group::membership(replica.raft())),
                 members: replica.members(),
-                is_named: replica.is_named(),
-                last: replica.log().last().map(|last| (last.leader_id.term, last.index)),
-                has: Some(replica.has()),
-                stopped: None,
-                // In this order: a split that is applied between the two shows in the second.
+                is_in_membership: replica.is_in_membership(),
+                last_log_id: replica.log().last().map(|last| (last.leader_id.term, last.index)),
+                progress: Some(replica.catch_up_progress()),
+                stop_reason: None,
+                // Read in this order, so that a split applied between the two calls shows in the
+                // second.
                 range: Some((replica.store().range().version, replica.store().is_splitting())),
-                is_gone: false,
+                is_dir_missing: false,
             });
         }
-        let stopped = self.residents.get(shard).and_then(|slot| slot.why_stopped());
-        let shared = self.shared.clone();
-        if stopped.is_none() && blocking(move || Ok(shared.has_replica_of(shard))).await? {
-            return Err(Error::TryAgain(format!("the replica of shard {shard} is not open yet")));
+        let stop_reason = self.replica_manager.get(shard).and_then(|slot| slot.stop_reason());
+        let context = self.context.clone();
+        if stop_reason.is_none() && run_blocking(move || Ok(context.has_replica_of(shard))).await? {
+            return Err(Error::Unavailable(format!("the replica of shard {shard} is not open yet")));
         }
-        Ok(Leading { stopped, is_gone: self.shared.known.get(shard).is_some(), ..Leading::default() })
+        Ok(ReplicaStatus { stop_reason, is_dir_missing: self.context.known_replicas.get(shard).is_some(), ..ReplicaStatus::default() })
     }
 
-    /// Has a part kept: returns once it is synced by a majority, committed and applied.
-    pub async fn write(self: &Arc<Self>, shard: ShardId, part: WritePart) -> Result<Applied> {
+    /// Writes `shard_write` through the shard's leader. Returns once it is durable on a quorum,
+    /// committed and applied.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::OutcomeUnknown`] means that the write may have been stored. A retry with the same
+    /// producer id and sequence is deduplicated.
+    pub async fn write(self: &Arc<Self>, shard: ShardId, shard_write: ShardWrite) -> Result<ApplyResult> {
         if self.peers.is_none() {
-            return self.residents.served(shard)?.replica()?.write(part).await;
+            return self.replica_manager.require(shard)?.replica()?.write(shard_write).await;
         }
-        // Boxed: a node without peers never needs its room.
-        Box::pin(self.write_at_leader(shard, part)).await
+        // Box this path to keep the write future small on a standalone node, which never takes it.
+        Box::pin(self.write_at_leader(shard, shard_write)).await
     }
 
-    /// Has the parts of one request kept, each as [`write`](Cluster::write) does: an answer a part, in their order. On a node without
-    /// peers whoever waits is woken once, by the last answer.
-    pub async fn write_all(self: &Arc<Self>, parts: Vec<(ShardId, WritePart)>) -> Vec<Result<Applied>> {
+    /// Performs the shard writes of one request, each like [`write`](Cluster::write), and returns
+    /// their results in order.
+    ///
+    /// On a standalone node the caller is woken only once, by the last result.
+    pub async fn write_all(self: &Arc<Self>, shard_writes: Vec<(ShardId, ShardWrite)>) -> Vec<Result<ApplyResult>> {
         if self.peers.is_some() {
-            return join_all(parts.into_iter().map(|(shard, part)| self.write(shard, part))).await;
+            return join_all(shard_writes.into_iter().map(|(shard, shard_write)| self.write(shard, shard_write))).await;
         }
-        let (unanswered, all_answered) = oneshot::channel();
-        let unanswered = Arc::new(unanswered);
-        let take = |(shard, part)| {
-            let unanswered = unanswered.clone();
+        let (completion_guard, all_completed) = oneshot::channel();
+        let completion_guard = Arc::new(completion_guard);
+        let submit = |(shard, shard_write)| {
+            let completion_guard = completion_guard.clone();
             async move {
-                let replica = self.residents.served(shard)?.replica()?.clone();
-                let answered = replica.take(part, Some(unanswered)).await?;
-                Ok::<_, Error>((replica, answered))
+                let replica = self.replica_manager.require(shard)?.replica()?.clone();
+                let receiver = replica.submit(shard_write, Some(completion_guard)).await?;
+                Ok::<_, Error>((replica, receiver))
             }
         };
-        let taken = join_all(parts.into_iter().map(take)).await;
-        drop(unanswered);
-        let _ = all_answered.await;
-        let answers = taken.into_iter().map(|taken| {
-            let (replica, mut answered) = taken?;
-            replica.answer(answered.try_recv())
+        let submitted = join_all(shard_writes.into_iter().map(submit)).await;
+        drop(completion_guard);
+        let _ = all_completed.await;
+        let results = submitted.into_iter().map(|submitted| {
+            let (replica, mut receiver) = submitted?;
+            replica.resolve_result(receiver.try_recv())
         });
-        answers.collect()
+        results.collect()
     }
 
-    async fn write_at_leader(self: &Arc<Self>, shard: ShardId, part: WritePart) -> Result<Applied> {
+    async fn write_at_leader(self: &Arc<Self>, shard: ShardId, shard_write: ShardWrite) -> Result<ApplyResult> {
         let mut entry: Option<Bytes> = None;
-        // A leader that was cut off from the others may never settle what it is given.
+        // A partitioned leader may never complete the write.
         let deadline = Instant::now() + LEADER_TIMEOUT;
         let outcome = self
-            .at_leader(shard, |at| {
-                let entry = match &at {
-                    At::Here(_) => None,
-                    At::There(_) => Some(entry.get_or_insert_with(|| encode_part(&part)).clone()),
+            .with_leader(shard, |location| {
+                let entry = match &location {
+                    LeaderLocation::Local(_) => None,
+                    LeaderLocation::Remote(_) => Some(entry.get_or_insert_with(|| encode_shard_write(&shard_write)).clone()),
                 };
-                let part = matches!(at, At::Here(_)).then(|| part.clone());
+                let shard_write = matches!(location, LeaderLocation::Local(_)).then(|| shard_write.clone());
                 async move {
-                    let asked = async {
-                        match (at, entry, part) {
-                            (At::Here(replica), _, Some(part)) => {
-                                self.drop_forgotten(&replica, std::slice::from_ref(&part)).await?;
-                                Ok(replica.write(part).await?.outcome)
+                    let attempt = async {
+                        match (location, entry, shard_write) {
+                            (LeaderLocation::Local(replica), _, Some(shard_write)) => {
+                                self.apply_missed_drops(&replica, std::slice::from_ref(&shard_write)).await?;
+                                Ok(replica.write(shard_write).await?.outcome)
                             }
-                            (At::There(node), Some(entry), _) => self.hand_on(shard, node, entry).await,
-                            _ => unreachable!("one of the two was made"),
+                            (LeaderLocation::Remote(node), Some(entry), _) => self.forward_write(shard, node, entry).await,
+                            _ => unreachable!("either the entry or the write is set"),
                         }
                     };
-                    let late = || Err(Error::Unknown { shard, why: "its leader did not answer in time".to_owned() });
-                    tokio::time::timeout_at(deadline, asked).await.unwrap_or_else(|_| late())
+                    let timed_out = || Err(Error::OutcomeUnknown { shard, reason: "timed out waiting for the leader".to_owned() });
+                    tokio::time::timeout_at(deadline, attempt).await.unwrap_or_else(|_| timed_out())
                 }
             })
             .await;
         match outcome {
-            Ok(outcome) => Ok(Applied { outcome }),
-            // Some try may have stored the part: no error may say that it was not.
-            Err(error @ (Error::NotHere { .. } | Error::PeerFailed { .. })) => Err(Error::Unknown { shard, why: error.to_string() }),
+            Ok(outcome) => Ok(ApplyResult { outcome }),
+            // An attempt may have stored the write, so the error must not claim otherwise.
+            Err(error @ (Error::NotLeader { .. } | Error::PeerFailed { .. })) => {
+                Err(Error::OutcomeUnknown { shard, reason: error.to_string() })
+            }
             Err(error) => Err(error),
         }
     }
 
-    /// Asks the leader, and whoever leads after it, until there is an answer that is not about who leads.
-    pub(crate) async fn at_leader<T, F, Fut>(&self, shard: ShardId, mut ask: F) -> Result<T>
+    /// Runs `request` against the shard's leader, following leader changes, until it returns a
+    /// result that is unrelated to leadership.
+    pub(crate) async fn with_leader<T, F, Fut>(&self, shard: ShardId, mut request: F) -> Result<T>
     where
-        F: FnMut(At) -> Fut,
+        F: FnMut(LeaderLocation) -> Fut,
         Fut: Future<Output = Result<T>>,
     {
         let me = self.node_id();
         let deadline = Instant::now() + LEADER_TIMEOUT;
         let (mut maybe_stored, mut queue) = (None, None);
-        // A replica that has stopped gives its place up to another, if there is one.
+        // A stopped replica is replaced as leader by another one, if the shard has any.
         let has_others = self.peers.is_some() && self.replicas(shard).len() > 1;
-        let may_pass = |error: &Error| {
-            let stopped = matches!(error, Error::Stopped { what, .. } if *what == GroupId::Shard(shard).name());
-            (about_leaders(error) && self.peers.is_some()) || (has_others && stopped)
+        let is_retryable = |error: &Error| {
+            let is_shard_stopped = matches!(error, Error::Stopped { group, .. } if *group == GroupId::Shard(shard).name());
+            (is_leadership_error(error) && self.peers.is_some()) || (has_others && is_shard_stopped)
         };
-        let answer = loop {
+        let result = loop {
             let error = match self.find_leader(shard).await {
-                Some(node) if node == me => match self.residents.served(shard).and_then(|slot| slot.replica().cloned()) {
-                    Ok(replica) => match ask(At::Here(replica)).await {
-                        Err(error) if may_pass(&error) && !matches!(error, Error::ShuttingDown) => {
+                Some(node) if node == me => match self.replica_manager.require(shard).and_then(|slot| slot.replica().cloned()) {
+                    Ok(replica) => match request(LeaderLocation::Local(replica)).await {
+                        Err(error) if is_retryable(&error) && !matches!(error, Error::ShuttingDown) => {
                             if matches!(error, Error::Stopped { .. }) {
-                                self.led_by(shard, None);
+                                self.set_cached_leader(shard, None);
                             }
                             error
                         }
-                        answer => break answer,
+                        result => break result,
                     },
                     Err(_) if has_others => Error::NoLeader { shard },
                     Err(error) => error,
                 },
-                Some(node) => match ask(At::There(node)).await {
-                    Err(error) if may_pass(&error) => {
+                Some(node) => match request(LeaderLocation::Remote(node)).await {
+                    Err(error) if is_retryable(&error) => {
                         let next = match &error {
-                            Error::NotHere { leader, .. } => leader.filter(|leader| *leader != node),
+                            Error::NotLeader { leader, .. } => leader.filter(|leader| *leader != node),
                             _ => None,
                         };
-                        self.led_by(shard, next);
+                        self.set_cached_leader(shard, next);
                         error
                     }
-                    answer => break answer,
+                    result => break result,
                 },
-                // Alone, a node knows why: its replica could not be opened, or has stopped.
+                // A standalone node knows the cause: its replica failed to open or has stopped.
                 None if self.peers.is_none() => {
-                    if let Some(slot) = self.residents.get(shard) {
-                        slot.replica()?.refuse_if_stopped()?;
+                    if let Some(slot) = self.replica_manager.get(shard) {
+                        slot.replica()?.ensure_running()?;
                     }
                     Error::NoLeader { shard }
                 }
                 None => Error::NoLeader { shard },
             };
-            if matches!(error, Error::NotHere { .. } | Error::PeerFailed { .. } | Error::Unknown { .. }) {
-                maybe_stored = Some(error.again());
+            if matches!(error, Error::NotLeader { .. } | Error::PeerFailed { .. } | Error::OutcomeUnknown { .. }) {
+                maybe_stored = Some(error.duplicate());
             }
-            let next_try = queue.get_or_insert_with(|| self.forwards.leaderless.join(shard)).next_try(&self.metrics.leaderless_requests);
-            // After a slow try the next is due at once, and what is ready beats a time limit.
-            if Instant::now() + TRY_AGAIN >= deadline || tokio::time::timeout_at(deadline - TRY_AGAIN, next_try).await.is_err() {
+            let next_attempt =
+                queue.get_or_insert_with(|| self.routing.retry_queues.join(shard)).wait_for_retry(&self.metrics.leaderless_requests);
+            // Check the deadline explicitly: after a slow attempt the next one is due at once, and
+            // a ready future wins over a timeout.
+            if Instant::now() + RETRY_INTERVAL >= deadline
+                || tokio::time::timeout_at(deadline - RETRY_INTERVAL, next_attempt).await.is_err()
+            {
                 return Err(maybe_stored.unwrap_or(error));
             }
         };
         if let Some(queue) = queue {
-            queue.answered();
+            queue.notify_leader_found();
         }
-        // What an earlier try has done is not undone by what this one could not.
-        answer.map_err(|error| maybe_stored.unwrap_or(error))
+        // An earlier attempt may have taken effect even though this one failed.
+        result.map_err(|error| maybe_stored.unwrap_or(error))
     }
 
-    /// Has an entry of upkeep applied by a shard, wherever it is led.
+    /// Proposes a maintenance entry through the shard's leader and waits until it is applied.
     pub(crate) async fn propose(&self, shard: ShardId, entry: Entry) -> Result<()> {
         let mut bytes = Vec::new();
         entry.encode(&mut bytes);
         let bytes = Bytes::from(bytes);
-        self.at_leader(shard, |at| {
+        self.with_leader(shard, |location| {
             let bytes = bytes.clone();
             async move {
-                let asked = async {
-                    match at {
-                        At::Here(replica) => {
+                let attempt = async {
+                    match location {
+                        LeaderLocation::Local(replica) => {
                             let entry = Entry::decode(&bytes).expect("just encoded");
                             replica.propose(entry).await.map(|_| ())
                         }
-                        At::There(node) => self.ask(node, shard, "propose", bytes).await,
+                        LeaderLocation::Remote(node) => self.call_shard(node, shard, "propose", bytes).await,
                     }
                 };
-                let late = || Err(Error::Unknown { shard, why: "its leader did not answer in time".to_owned() });
-                tokio::time::timeout(LEADER_TIMEOUT, asked).await.unwrap_or_else(|_| late())
+                let timed_out = || Err(Error::OutcomeUnknown { shard, reason: "timed out waiting for the leader".to_owned() });
+                tokio::time::timeout(LEADER_TIMEOUT, attempt).await.unwrap_or_else(|_| timed_out())
             }
         })
         .await
     }
 
-    /// Proposes an entry that another node hands on.
-    pub(crate) async fn propose_for_peer(&self, shard: ShardId, body: Bytes) -> Result<Bytes> {
-        let entry = Entry::decode(&body).map_err(|e| Error::PeerFailed { node: "a peer".to_owned(), why: e.to_string() })?;
-        let slot = self.residents.served(shard)?;
+    /// Proposes an entry that another node has forwarded.
+    pub(crate) async fn handle_propose(&self, shard: ShardId, body: Bytes) -> Result<Bytes> {
+        let entry = Entry::decode(&body).map_err(|e| Error::PeerFailed { node: "a peer".to_owned(), reason: e.to_string() })?;
+        let slot = self.replica_manager.require(shard)?;
         slot.replica()?.propose(entry).await.map(|_| Bytes::new())
     }
 
-    /// Asks a node something about a shard whose answer says nothing more than that it is done.
-    pub(crate) async fn ask(&self, node: NodeId, shard: ShardId, what: &str, body: Bytes) -> Result<()> {
-        let peers = self.peers.as_ref().ok_or(Error::NotHere { shard, leader: None })?;
-        peers.call(node, Lane::Asks, &format!("/peer/v1/shards/{shard}/{what}"), body).await.map(|_| ())
+    /// Calls a shard RPC whose response has no body.
+    pub(crate) async fn call_shard(&self, node: NodeId, shard: ShardId, method: &str, body: Bytes) -> Result<()> {
+        let peers = self.peers.as_ref().ok_or(Error::NotLeader { shard, leader: None })?;
+        peers.call(node, ConnectionClass::Requests, &format!("/peer/v1/shards/{shard}/{method}"), body).await.map(|_| ())
     }
 }
 
-/// Where a shard is led.
-pub(crate) enum At {
-    /// By this node's replica.
-    Here(Arc<Replica>),
-    /// By that node's.
-    There(NodeId),
+/// The location of a shard's leader.
+pub(crate) enum LeaderLocation {
+    /// The local replica.
+    Local(Arc<Replica>),
+    /// The replica on another node.
+    Remote(NodeId),
 }
 
-/// Whether another try, with whoever leads then, may end otherwise.
-fn about_leaders(error: &Error) -> bool {
+/// Returns whether a retry with the then-current leader might succeed.
+fn is_leadership_error(error: &Error) -> bool {
     matches!(
         error,
-        Error::NotHere { .. }
+        Error::NotLeader { .. }
             | Error::NoLeader { .. }
             | Error::Unreachable { .. }
             | Error::PeerFailed { .. }
-            | Error::Unknown { .. }
+            | Error::OutcomeUnknown { .. }
             | Error::ShuttingDown
     )
 }
 
-fn encode_part(part: &WritePart) -> Bytes {
-    let mut bytes = Vec::with_capacity(bytes_of(part) + PART_OVERHEAD_BYTES);
-    encode_write(std::slice::from_ref(part), &mut bytes);
+fn encode_shard_write(shard_write: &ShardWrite) -> Bytes {
+    let mut bytes = Vec::with_capacity(encoded_size(shard_write) + WRITE_OVERHEAD_BYTES);
+    encode_write(std::slice::from_ref(shard_write), &mut bytes);
     bytes.into()
 }

@@ -1,11 +1,13 @@
-//! Writes on their way to the node that leads their shard.
+//! Batching of writes that are forwarded to a remote leader.
 //!
-//! Parts that wait for the same leader on this node travel together: while one message is on its way the next forms. A
-//! leader that was cut off from the others keeps what it is given without settling it. Once another leads, what waits to
-//! be sent to it goes to that one, and what was sent to it has an unknown outcome.
+//! Shard writes for the same leader are sent together: the next message accumulates while the
+//! previous ones are in flight. A partitioned leader accepts writes but never completes them. Once
+//! another node leads, queued writes are redirected to it, and writes that were already sent have
+//! an unknown outcome.
 //!
 //! ```text
-//! POST /peer/v1/shards/N/write    | length u32 | entry with one part | …     -> JSON array of PartAnswer, one per part
+//! POST /peer/v1/shards/N/write    | length u32 | entry with one shard write | …
+//!                                 -> JSON array of ForwardedWriteResult, one per write
 //! ```
 
 use std::collections::VecDeque;
@@ -17,216 +19,220 @@ use http::HeaderValue;
 use model::{Epoch, NodeId, ShardId};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use storage::entry::{Entry, Outcome};
+use storage::entry::{ApplyOutcome, Entry};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::LEADER_TIMEOUT;
 use crate::node::Cluster;
-use crate::peer::Lane;
-use crate::peer::refusal::Refusal;
-use crate::replica::together::{Waits, take_together};
+use crate::peer::ConnectionClass;
+use crate::peer::refusal::RpcError;
+use crate::replica::together::{BatchItem, take_batch};
 use crate::{Error, Result, trace};
 
-/// A node that has not answered for so long may lead no more: the others are asked who does.
-const LOOK_ROUND: Duration = Duration::from_secs(1);
-/// Messages with writes on their way to one leader at once.
-const MESSAGES_IN_FLIGHT: usize = 4;
-/// Bytes of parts in one message, unless one alone is larger.
-const MESSAGE_BYTES: usize = 4 << 20;
+/// Interval at which the other nodes are polled for a new leader while a message is outstanding.
+const LEADER_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of write messages in flight to one leader.
+const MAX_MESSAGES_IN_FLIGHT: usize = 4;
+/// Maximum bytes of writes per message. A single larger write is sent by itself.
+const MAX_MESSAGE_BYTES: usize = 4 << 20;
 
-/// What became of one part that was handed on.
+/// The result of one forwarded shard write.
 #[derive(Serialize, Deserialize)]
-enum PartAnswer {
+enum ForwardedWriteResult {
     Stored { rows: u32 },
     WrongRange { current: Epoch },
     Dropped,
-    Refused(Refusal),
+    Rejected(RpcError),
 }
 
-/// What waits for one leader.
+/// The queue of writes for one shard and leader.
 #[derive(Default)]
-pub(crate) struct Outbox {
-    queue: Mutex<Queue>,
+pub(crate) struct WriteBatcher {
+    queue: Mutex<ForwardQueue>,
 }
 
 #[derive(Default)]
-struct Queue {
-    waiting: VecDeque<Waiting>,
+struct ForwardQueue {
+    pending: VecDeque<PendingForward>,
     bytes: usize,
-    messages: usize,
+    in_flight: usize,
 }
 
-struct Waiting {
+struct PendingForward {
     entry: Bytes,
     trace: Option<HeaderValue>,
-    answer: oneshot::Sender<Result<Outcome>>,
+    result_tx: oneshot::Sender<Result<ApplyOutcome>>,
 }
 
 impl Cluster {
-    /// Hands a part to the node that leads its shard, together with others that wait for it.
-    pub(crate) async fn hand_on(self: &Arc<Self>, shard: ShardId, node: NodeId, entry: Bytes) -> Result<Outcome> {
-        let outbox = self.forwards.outboxes.lock().entry((shard, node)).or_default().clone();
-        let (answer, outcome) = oneshot::channel();
+    /// Forwards an encoded shard write to the leader `node`, batched with other queued writes.
+    pub(crate) async fn forward_write(self: &Arc<Self>, shard: ShardId, node: NodeId, entry: Bytes) -> Result<ApplyOutcome> {
+        let batcher = self.routing.batchers.lock().entry((shard, node)).or_default().clone();
+        let (result_tx, outcome) = oneshot::channel();
         let message = {
-            let mut queue = outbox.queue.lock();
+            let mut queue = batcher.queue.lock();
             if queue.bytes > 0 && queue.bytes + entry.len() > self.max_waiting_bytes {
-                self.metrics.refused.inc();
-                let what = format!("the queue of writes to shard {shard}");
-                return Err(Error::Overloaded { what, limit: self.max_waiting_bytes as u64 });
+                self.metrics.writes_rejected.inc();
+                let resource = format!("the write queue of shard {shard}");
+                return Err(Error::Overloaded { resource, limit: self.max_waiting_bytes as u64 });
             }
             queue.bytes += entry.len();
-            queue.waiting.push_back(Waiting { entry, trace: trace::current(), answer });
-            queue.form()
+            queue.pending.push_back(PendingForward { entry, trace: trace::current(), result_tx });
+            queue.next_message()
         };
         if let Some(message) = message {
-            self.spawn(self.clone().send(shard, node, outbox, message));
+            self.spawn(self.clone().send_write_batches(shard, node, batcher, message));
         }
         outcome.await.unwrap_or(Err(Error::ShuttingDown))
     }
 
-    /// Sends a message, gives each part its answer, and goes on with what has come to wait meanwhile.
-    async fn send(self: Arc<Self>, shard: ShardId, node: NodeId, outbox: Arc<Outbox>, first: Vec<Waiting>) {
+    /// Sends a message, delivers each write's result, and repeats with the writes queued meanwhile.
+    async fn send_write_batches(self: Arc<Self>, shard: ShardId, node: NodeId, batcher: Arc<WriteBatcher>, first: Vec<PendingForward>) {
         let mut next = Some(first);
         let path = format!("/peer/v1/shards/{shard}/write");
         while let Some(message) = next {
-            let bytes: usize = message.iter().map(|waiting| waiting.entry.len()).sum();
+            let bytes: usize = message.iter().map(|pending| pending.entry.len()).sum();
             let mut body = BytesMut::with_capacity(bytes + 4 * message.len());
-            for waiting in &message {
-                body.put_u32_le(waiting.entry.len() as u32);
-                body.extend_from_slice(&waiting.entry);
+            for pending in &message {
+                body.put_u32_le(pending.entry.len() as u32);
+                body.extend_from_slice(&pending.entry);
             }
-            let peers = self.peers.as_ref().expect("only a node with peers hands on");
-            let traced = message.iter().find_map(|waiting| waiting.trace.clone());
-            let mut deposed = None;
-            let answered = tokio::select! {
+            let peers = self.peers.as_ref().expect("a standalone node never forwards writes");
+            let traceparent = message.iter().find_map(|pending| pending.trace.clone());
+            let mut new_leader = None;
+            let response = tokio::select! {
                 biased;
-                answered = trace::within(traced, peers.call(node, Lane::Asks, &path, body.freeze())) => answered,
-                leader = self.other_leader(shard, node) => {
-                    deposed = leader;
-                    Err(Error::PeerFailed { node: node.to_string(), why: "it took the writes and does not settle them".to_owned() })
+                response = trace::with_trace(traceparent, peers.call(node, ConnectionClass::Requests, &path, body.freeze())) => response,
+                leader = self.wait_for_new_leader(shard, node) => {
+                    new_leader = leader;
+                    Err(Error::PeerFailed { node: node.to_string(), reason: "it accepted the writes but did not complete them".to_owned() })
                 }
             };
-            let answers = answered.and_then(|body| {
-                let answers: Vec<PartAnswer> = serde_json::from_slice(&body)
-                    .map_err(|e| Error::PeerFailed { node: node.to_string(), why: format!("its answer is none: {e}") })?;
-                match answers.len() == message.len() {
-                    true => Ok(answers),
-                    false => Err(Error::PeerFailed { node: node.to_string(), why: "it answered another number of parts".to_owned() }),
+            let results = response.and_then(|body| {
+                let results: Vec<ForwardedWriteResult> = serde_json::from_slice(&body)
+                    .map_err(|e| Error::PeerFailed { node: node.to_string(), reason: format!("invalid response: {e}") })?;
+                match results.len() == message.len() {
+                    true => Ok(results),
+                    false => {
+                        Err(Error::PeerFailed { node: node.to_string(), reason: "response has the wrong number of results".to_owned() })
+                    }
                 }
             });
-            match answers {
-                Ok(answers) => {
-                    for (waiting, answer) in message.into_iter().zip(answers) {
-                        let _ = waiting.answer.send(match answer {
-                            PartAnswer::Stored { rows } => Ok(Outcome::Stored { rows }),
-                            PartAnswer::WrongRange { current } => Ok(Outcome::WrongRange { current }),
-                            PartAnswer::Dropped => Ok(Outcome::Dropped),
-                            PartAnswer::Refused(refusal) => Err(refusal.into()),
+            match results {
+                Ok(results) => {
+                    for (pending, result) in message.into_iter().zip(results) {
+                        let _ = pending.result_tx.send(match result {
+                            ForwardedWriteResult::Stored { rows } => Ok(ApplyOutcome::Stored { rows }),
+                            ForwardedWriteResult::WrongRange { current } => Ok(ApplyOutcome::WrongRange { current }),
+                            ForwardedWriteResult::Dropped => Ok(ApplyOutcome::TableDropped),
+                            ForwardedWriteResult::Rejected(error) => Err(error.into()),
                         });
                     }
                 }
                 Err(error) => {
-                    for waiting in message {
-                        let _ = waiting.answer.send(Err(error.again()));
+                    for pending in message {
+                        let _ = pending.result_tx.send(Err(error.duplicate()));
                     }
                 }
             }
-            let mut queue = outbox.queue.lock();
+            let mut queue = batcher.queue.lock();
             queue.bytes -= bytes;
-            queue.messages -= 1;
-            if let Some(leader) = deposed {
-                queue.turn_away(shard, leader);
+            queue.in_flight -= 1;
+            if let Some(leader) = new_leader {
+                queue.redirect_pending(shard, leader);
             }
-            next = queue.form();
+            next = queue.next_message();
         }
     }
 
-    /// Returns once another node leads the shard than this one that does not answer, or when that has taken too long.
-    async fn other_leader(&self, shard: ShardId, node: NodeId) -> Option<NodeId> {
+    /// Polls until a node other than the unresponsive `node` leads the shard. Returns `None` on
+    /// timeout.
+    async fn wait_for_new_leader(&self, shard: ShardId, node: NodeId) -> Option<NodeId> {
         let deadline = Instant::now() + LEADER_TIMEOUT;
-        while Instant::now() + LOOK_ROUND < deadline {
-            tokio::time::sleep(LOOK_ROUND).await;
-            if let Some(leader) = self.ask_who_leads(shard).await.filter(|leader| *leader != node) {
+        while Instant::now() + LEADER_POLL_INTERVAL < deadline {
+            tokio::time::sleep(LEADER_POLL_INTERVAL).await;
+            if let Some(leader) = self.discover_leader(shard).await.filter(|leader| *leader != node) {
                 return Some(leader);
             }
         }
         None
     }
 
-    /// Takes parts that another node hands on.
-    pub(crate) async fn write_for_peer(&self, shard: ShardId, mut body: Bytes) -> Result<Bytes> {
-        let slot = self.residents.served(shard)?;
+    /// Executes shard writes that another node has forwarded.
+    pub(crate) async fn handle_write(&self, shard: ShardId, mut body: Bytes) -> Result<Bytes> {
+        let slot = self.replica_manager.require(shard)?;
         let replica = slot.replica()?;
-        let unreadable = |what: &str| Error::PeerFailed { node: "a peer".to_owned(), why: format!("its parts cannot be read: {what}") };
+        let invalid = |detail: &str| Error::PeerFailed { node: "a peer".to_owned(), reason: format!("invalid forwarded write: {detail}") };
         let catalog = self.catalog();
-        let mut parts = Vec::new();
+        let mut writes = Vec::new();
         while body.has_remaining() {
             if body.remaining() < 4 {
-                return Err(unreadable("they are cut off"));
+                return Err(invalid("truncated message"));
             }
             let length = body.get_u32_le() as usize;
             if body.remaining() < length {
-                return Err(unreadable("they are cut off"));
+                return Err(invalid("truncated message"));
             }
-            match Entry::decode(&body.split_to(length)).map_err(|e| unreadable(&e.to_string()))? {
-                Entry::Write(more) if more.len() == 1 => {
-                    // Rows that do not fit their table would end the shard on every replica, and again at each start.
-                    for batch in more.iter().flat_map(|part| &part.batches) {
-                        let known = catalog.table(batch.table);
-                        known.map_or(Ok(()), |(_, table)| batch.check(table)).map_err(|e| unreadable(&e.to_string()))?;
+            match Entry::decode(&body.split_to(length)).map_err(|e| invalid(&e.to_string()))? {
+                Entry::Write(decoded) if decoded.len() == 1 => {
+                    // Rows that do not match their table's schema would stop the shard on every
+                    // replica, and again on every restart.
+                    for batch in decoded.iter().flat_map(|write| &write.batches) {
+                        let schema = catalog.table(batch.table);
+                        schema.map_or(Ok(()), |(_, table)| batch.validate(table)).map_err(|e| invalid(&e.to_string()))?;
                     }
-                    parts.extend(more);
+                    writes.extend(decoded);
                 }
-                _ => return Err(unreadable("an entry that is no part")),
+                _ => return Err(invalid("entry is not a single shard write")),
             }
         }
-        self.drop_forgotten(replica, &parts).await?;
-        let answers = futures::future::join_all(parts.into_iter().map(|part| replica.write(part))).await;
-        let answers: Vec<PartAnswer> = answers
+        self.apply_missed_drops(replica, &writes).await?;
+        let results = futures::future::join_all(writes.into_iter().map(|write| replica.write(write))).await;
+        let results: Vec<ForwardedWriteResult> = results
             .into_iter()
-            .map(|answer| match answer.map(|applied| applied.outcome) {
-                Ok(Outcome::Stored { rows }) => PartAnswer::Stored { rows },
-                Ok(Outcome::WrongRange { current }) => PartAnswer::WrongRange { current },
-                Ok(Outcome::Dropped) => PartAnswer::Dropped,
-                Ok(other) => unreachable!("a write is stored, or nothing of it is, not {other:?}"),
-                Err(error) => PartAnswer::Refused(Refusal::from(&error)),
+            .map(|result| match result.map(|applied| applied.outcome) {
+                Ok(ApplyOutcome::Stored { rows }) => ForwardedWriteResult::Stored { rows },
+                Ok(ApplyOutcome::WrongRange { current }) => ForwardedWriteResult::WrongRange { current },
+                Ok(ApplyOutcome::TableDropped) => ForwardedWriteResult::Dropped,
+                Ok(other) => unreachable!("unexpected outcome for a write: {other:?}"),
+                Err(error) => ForwardedWriteResult::Rejected(RpcError::from(&error)),
             })
             .collect();
-        Ok(serde_json::to_vec(&answers).expect("writing to memory").into())
+        Ok(serde_json::to_vec(&results).expect("serializing to memory cannot fail").into())
     }
 }
 
-impl Waits for Waiting {
+impl BatchItem for PendingForward {
     fn bytes(&self) -> usize {
         self.entry.len()
     }
 
-    fn is_wanted(&self) -> bool {
-        !self.answer.is_closed()
+    fn has_waiter(&self) -> bool {
+        !self.result_tx.is_closed()
     }
 }
 
-impl Queue {
-    /// The next message, if it may go.
-    fn form(&mut self) -> Option<Vec<Waiting>> {
-        if self.messages >= MESSAGES_IN_FLIGHT {
+impl ForwardQueue {
+    /// Takes the next message off the queue, unless too many are in flight.
+    fn next_message(&mut self) -> Option<Vec<PendingForward>> {
+        if self.in_flight >= MAX_MESSAGES_IN_FLIGHT {
             return None;
         }
-        let (message, abandoned) = take_together(&mut self.waiting, MESSAGE_BYTES);
+        let (message, abandoned) = take_batch(&mut self.pending, MAX_MESSAGE_BYTES);
         self.bytes -= abandoned;
         if message.is_empty() {
             return None;
         }
-        self.messages += 1;
+        self.in_flight += 1;
         Some(message)
     }
 
-    /// Nothing of what waits was sent: it goes to the one who leads now.
-    fn turn_away(&mut self, shard: ShardId, leader: NodeId) {
-        for waiting in self.waiting.drain(..) {
-            self.bytes -= waiting.entry.len();
-            let _ = waiting.answer.send(Err(Error::NotHere { shard, leader: Some(leader) }));
+    /// Fails all queued writes with a redirect to `leader`. None of them has been sent.
+    fn redirect_pending(&mut self, shard: ShardId, leader: NodeId) {
+        for pending in self.pending.drain(..) {
+            self.bytes -= pending.entry.len();
+            let _ = pending.result_tx.send(Err(Error::NotLeader { shard, leader: Some(leader) }));
         }
     }
 }

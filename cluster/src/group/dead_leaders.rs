@@ -1,10 +1,12 @@
-//! Notices that the node of a leader has ended or hangs, sooner than the members' own timers would.
+//! Detects a dead or hung leader sooner than Raft's election timeout would.
 //!
-//! A process that ends closes its connections, and its port refuses new ones until it starts again; it then leads nothing
-//! (`mod.rs`). To one that hangs, or is cut off, the connection breaks when it gives no sign of life (`peer/client.rs`). A broken
-//! connection is a hint and no proof, so it is acted on by a pre-vote only: whoever still hears from the leader says no, and
-//! nothing has changed. The followers ask in turn, the first by number at once and the others later, so that they do not split
-//! the votes.
+//! A process that exits closes its connections, and its port rejects new ones until it restarts,
+//! after which it leads nothing (`raft::group`). The connection to a hung or partitioned node
+//! breaks when keep-alive pings fail (`rpc::client`).
+//!
+//! A broken connection is only a hint, so it triggers only a pre-vote. Voters that still receive
+//! the leader's heartbeats reject it, and nothing changes. To avoid split votes, the follower with
+//! the lowest id campaigns at once and the others after staggered delays.
 
 use std::collections::BTreeMap;
 use std::sync::Weak;
@@ -16,134 +18,144 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::storage::RaftStateMachine;
 use tokio::time::Instant;
 
-use super::{LEASE, Types};
-use crate::log_store::Log;
+use super::{LEADER_LEASE, TypeConfig};
+use crate::log_store::RaftLog;
 use crate::node::Cluster;
-use crate::peer::{Lane, Peers};
+use crate::peer::{ConnectionClass, PeerClient};
 
-/// Between two looks. Each asks for votes where a leader's node has ended.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
-/// A port that gives no connection within this gives none.
-const OPENED_WITHIN: Duration = Duration::from_millis(100);
-/// A leader that is reached again and not replaced by then has not ended: the network has stumbled.
-const STILL_THERE: Duration = Duration::from_millis(2 * LEASE.as_millis() as u64);
-/// The followers after the first ask so much later, each.
-const TURN: Duration = Duration::from_millis(150);
+/// Interval between probes. Each probe of a suspected leader triggers a pre-vote.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Timeout for opening a connection during a probe.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(100);
+/// A leader that is reachable again and has not been replaced after this long is no longer
+/// suspected: the failure was a network glitch.
+const SUSPICION_TIMEOUT: Duration = Duration::from_millis(2 * LEADER_LEASE.as_millis() as u64);
+/// Additional campaign delay for each follower after the first.
+const CAMPAIGN_STAGGER: Duration = Duration::from_millis(150);
 
-/// Watches the leaders of the groups that this node follows, until it is gone.
-pub(crate) async fn watch(cluster: Weak<Cluster>) {
-    let mut looks = tokio::time::interval(LOOK_EVERY);
-    looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let mut seen: BTreeMap<NodeId, Seen> = BTreeMap::new();
+/// Monitors the leaders of the groups that this node follows, until the node is dropped.
+pub(crate) async fn run(cluster: Weak<Cluster>) {
+    let mut ticks = tokio::time::interval(POLL_INTERVAL);
+    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut history: BTreeMap<NodeId, ProbeHistory> = BTreeMap::new();
     loop {
-        looks.tick().await;
+        ticks.tick().await;
         let Some(cluster) = cluster.upgrade() else { return };
         let Some(peers) = cluster.peers() else { return };
-        let leaders = cluster.followed();
-        seen.retain(|node, _| leaders.contains(node));
-        let looked = leaders.into_iter().map(|node| async move { (node, look(peers, node).await) });
-        for (node, looked) in futures::future::join_all(looked).await {
-            let seen = seen.entry(node).or_default();
-            seen.note(looked, Instant::now());
-            if let Some(broken) = seen.broken {
-                cluster.replace_leader(node, broken.elapsed()).await;
+        let leaders = cluster.followed_leaders();
+        history.retain(|node, _| leaders.contains(node));
+        let probes = leaders.into_iter().map(|node| async move { (node, probe(peers, node).await) });
+        for (node, result) in futures::future::join_all(probes).await {
+            let history = history.entry(node).or_default();
+            history.record(result, Instant::now());
+            if let Some(suspected_since) = history.suspected_since {
+                cluster.campaign_against(node, suspected_since.elapsed()).await;
             }
         }
     }
 }
 
-/// What a look at a leader's node shows.
+/// The result of probing a leader's node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Look {
-    /// There is a connection, of this number.
+enum ProbeResult {
+    /// A connection is open. The value is its generation, which changes on reconnect.
     Connected(u64),
-    /// None could be opened: its port refuses them, or something else is in the way.
+    /// No connection could be opened.
     Failed,
-    /// Its address is not known.
+    /// The node's address is unknown.
     Unknown,
 }
 
-/// What earlier looks have shown.
+/// The state accumulated from earlier probes of one node.
 #[derive(Debug, Default)]
-struct Seen {
+struct ProbeHistory {
     connection: Option<u64>,
-    /// When a connection was first seen to have broken.
-    broken: Option<Instant>,
+    /// The time at which a broken connection was first observed.
+    suspected_since: Option<Instant>,
 }
 
-impl Seen {
-    fn note(&mut self, look: Look, now: Instant) {
-        match look {
-            Look::Failed => _ = self.broken.get_or_insert(now),
-            Look::Connected(number) => {
-                if self.connection.replace(number).is_some_and(|before| before != number) {
-                    self.broken.get_or_insert(now);
-                } else if self.broken.is_some_and(|since| now - since > STILL_THERE) {
-                    self.broken = None;
+impl ProbeHistory {
+    fn record(&mut self, result: ProbeResult, now: Instant) {
+        match result {
+            ProbeResult::Failed => _ = self.suspected_since.get_or_insert(now),
+            ProbeResult::Connected(generation) => {
+                if self.connection.replace(generation).is_some_and(|previous| previous != generation) {
+                    self.suspected_since.get_or_insert(now);
+                } else if self.suspected_since.is_some_and(|since| now - since > SUSPICION_TIMEOUT) {
+                    self.suspected_since = None;
                 }
             }
-            Look::Unknown => {}
+            ProbeResult::Unknown => {}
         }
     }
 }
 
-async fn look(peers: &Peers, node: NodeId) -> Look {
+async fn probe(peers: &PeerClient, node: NodeId) -> ProbeResult {
     if peers.address(node).is_none() {
-        return Look::Unknown;
+        return ProbeResult::Unknown;
     }
-    match tokio::time::timeout(OPENED_WITHIN, peers.reach(node, Lane::Votes)).await {
-        Ok(Ok(connection)) => Look::Connected(connection),
-        Ok(Err(_)) | Err(_) => Look::Failed,
+    match tokio::time::timeout(PROBE_TIMEOUT, peers.ensure_connected(node, ConnectionClass::Votes)).await {
+        Ok(Ok(connection)) => ProbeResult::Connected(connection),
+        Ok(Err(_)) | Err(_) => ProbeResult::Failed,
     }
 }
 
 impl Cluster {
-    /// The nodes that lead groups which this node follows.
-    fn followed(&self) -> Vec<NodeId> {
-        let shards = self.residents.running();
-        let leaders = shards.iter().filter_map(|replica| follows(replica.raft(), replica.log()));
-        let mut leaders: Vec<NodeId> = leaders.chain(self.metadata.own().and_then(|own| follows(&own.raft, &own.log))).collect();
+    /// Returns the leaders of the groups that this node follows.
+    fn followed_leaders(&self) -> Vec<NodeId> {
+        let shards = self.replica_manager.running();
+        let leaders = shards.iter().filter_map(|replica| followed_leader(replica.raft(), replica.log()));
+        let mut leaders: Vec<NodeId> =
+            leaders.chain(self.metadata.local_replica().and_then(|local| followed_leader(&local.raft, &local.log))).collect();
         leaders.sort_unstable();
         leaders.dedup();
         leaders
     }
 
-    /// Asks for votes in each group that the node led, if it is this node's turn.
-    async fn replace_leader(&self, node: NodeId, since: Duration) {
-        for replica in self.residents.running() {
-            ask_for_votes(replica.raft(), replica.log(), node, since).await;
+    /// Starts a pre-vote in each group led by the suspected `node`, once this node's campaign delay
+    /// has passed.
+    async fn campaign_against(&self, node: NodeId, suspected_for: Duration) {
+        for replica in self.replica_manager.running() {
+            start_pre_vote(replica.raft(), replica.log(), node, suspected_for).await;
         }
-        if let Some(own) = self.metadata.own() {
-            ask_for_votes(&own.raft, &own.log, node, since).await;
+        if let Some(local) = self.metadata.local_replica() {
+            start_pre_vote(&local.raft, &local.log, node, suspected_for).await;
         }
     }
 }
 
-/// The other member that leads a group, if this one votes.
-fn follows<SM: RaftStateMachine<Types>>(raft: &Raft<Types, SM>, log: &Log) -> Option<NodeId> {
+/// Returns the group's leader if it is another node and the local replica is a voter.
+fn followed_leader<SM: RaftStateMachine<TypeConfig>>(raft: &Raft<TypeConfig, SM>, log: &RaftLog) -> Option<NodeId> {
     let me = *raft.node_id();
     let metrics = raft.metrics();
     let metrics = metrics.borrow_watched();
     let leader = metrics.current_leader.filter(|leader| *leader != me)?;
-    let votes = metrics.membership_config.voter_ids().any(|voter| voter == me) && log.is_named(metrics.membership_config.membership());
-    votes.then_some(NodeId(leader))
+    let is_voter =
+        metrics.membership_config.voter_ids().any(|voter| voter == me) && log.is_in_membership(metrics.membership_config.membership());
+    is_voter.then_some(NodeId(leader))
 }
 
-async fn ask_for_votes<SM: RaftStateMachine<Types>>(raft: &Raft<Types, SM>, log: &Log, dead: NodeId, since: Duration) {
-    if follows(raft, log) != Some(dead) {
+async fn start_pre_vote<SM: RaftStateMachine<TypeConfig>>(
+    raft: &Raft<TypeConfig, SM>,
+    log: &RaftLog,
+    dead: NodeId,
+    suspected_for: Duration,
+) {
+    if followed_leader(raft, log) != Some(dead) {
         return;
     }
     let me = *raft.node_id();
-    let before = raft.voter_ids().filter(|voter| *voter < me && *voter != dead.0).count();
-    if since >= turn(before as u32) {
-        // A group that has stopped says so elsewhere.
+    let rank = raft.voter_ids().filter(|voter| *voter < me && *voter != dead.0).count();
+    if suspected_for >= campaign_delay(rank as u32) {
+        // A stopped group reports its failure elsewhere.
         let _ = raft.trigger().elect(true).await;
     }
 }
 
-/// How long after a leader's end a follower asks that has so many before it. Nobody votes before the lease has passed.
-fn turn(before: u32) -> Duration {
-    if before == 0 { Duration::ZERO } else { LEASE + before * TURN }
+/// Returns the campaign delay of a follower with `rank` followers ahead of it. Voters reject
+/// candidates until the leader lease has expired.
+fn campaign_delay(rank: u32) -> Duration {
+    if rank == 0 { Duration::ZERO } else { LEADER_LEASE + rank * CAMPAIGN_STAGGER }
 }
 
 #[cfg(test)]
@@ -151,27 +163,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_follower_asks_at_once_and_the_others_when_it_has_had_its_turn() {
-        assert_eq!(turn(0), Duration::ZERO);
-        assert!(turn(1) >= LEASE + 2 * LOOK_EVERY);
-        assert_eq!(turn(2) - turn(1), TURN);
-        assert!(turn(4) < STILL_THERE, "five voters each have their turn");
+    fn first_follower_campaigns_at_once_and_the_others_are_staggered() {
+        assert_eq!(campaign_delay(0), Duration::ZERO);
+        assert!(campaign_delay(1) >= LEADER_LEASE + 2 * POLL_INTERVAL);
+        assert_eq!(campaign_delay(2) - campaign_delay(1), CAMPAIGN_STAGGER);
+        assert!(campaign_delay(4) < SUSPICION_TIMEOUT, "each of five voters must get a chance to campaign");
     }
 
     #[tokio::test]
-    async fn a_connection_that_was_opened_anew_is_a_hint_for_a_while() {
-        let (mut seen, start) = (Seen::default(), Instant::now());
-        seen.note(Look::Connected(1), start);
-        seen.note(Look::Unknown, start);
-        seen.note(Look::Connected(1), start);
-        assert_eq!(seen.broken, None);
-        seen.note(Look::Connected(2), start);
-        seen.note(Look::Connected(2), start + STILL_THERE);
-        assert_eq!(seen.broken, Some(start));
-        seen.note(Look::Connected(2), start + STILL_THERE + LOOK_EVERY);
-        assert_eq!(seen.broken, None);
-        seen.note(Look::Failed, start + 3 * STILL_THERE);
-        seen.note(Look::Failed, start + 9 * STILL_THERE);
-        assert_eq!(seen.broken, Some(start + 3 * STILL_THERE));
+    async fn reconnect_raises_suspicion_temporarily() {
+        let (mut history, start) = (ProbeHistory::default(), Instant::now());
+        history.record(ProbeResult::Connected(1), start);
+        history.record(ProbeResult::Unknown, start);
+        history.record(ProbeResult::Connected(1), start);
+        assert_eq!(history.suspected_since, None);
+        history.record(ProbeResult::Connected(2), start);
+        history.record(ProbeResult::Connected(2), start + SUSPICION_TIMEOUT);
+        assert_eq!(history.suspected_since, Some(start));
+        history.record(ProbeResult::Connected(2), start + SUSPICION_TIMEOUT + POLL_INTERVAL);
+        assert_eq!(history.suspected_since, None);
+        history.record(ProbeResult::Failed, start + 3 * SUSPICION_TIMEOUT);
+        history.record(ProbeResult::Failed, start + 9 * SUSPICION_TIMEOUT);
+        assert_eq!(history.suspected_since, Some(start + 3 * SUSPICION_TIMEOUT));
     }
 }

@@ -1,9 +1,12 @@
-//! A group's way to its other members, for openraft.
+//! The openraft network implementation.
 //!
-//! Votes and heartbeats go one by one on their own lane; the log is one stream per follower, pipelined, on another;
-//! a snapshot and what it names travel on a third, so none of them waits for a larger one. A member that cannot be
-//! reached is unreachable, whatever the reason: openraft then waits a little before it tries again. One that has another
-//! replica than its group thinks is so too, see [`meant`].
+//! Votes and heartbeats are individual requests on their own connection. The log is one pipelined
+//! stream per follower on a second connection, and snapshots and their files use a third, so that
+//! small messages never wait behind large ones.
+//!
+//! Every failure is reported as `Unreachable`, which makes openraft back off before retrying. That
+//! includes a node whose replica is not the one in the group's membership; see
+//! [`required_replica`].
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -31,117 +34,128 @@ use openraft::raft::{
 use openraft::{Instant, OptionalSend, RaftMetrics};
 use tokio::sync::{oneshot, watch};
 
-use super::{GroupId, LEASE, Member, Membership, Snapshot, Types, Vote, voter_sets};
-use crate::peer::{Lane, Peers, wire};
+use super::{GroupId, GroupMember, LEADER_LEASE, Membership, Snapshot, TypeConfig, Vote, voter_sets};
+use crate::peer::{ConnectionClass, PeerClient, wire};
 
-/// A stream that could not begin is not begun again sooner.
-const STREAM_AGAIN: Duration = Duration::from_millis(100);
-/// A snapshot that a member could not take, its disk full perhaps, is not made and sent again sooner.
-const SNAPSHOT_AGAIN: Duration = Duration::from_secs(2);
+/// Delay before retrying a replication stream that could not be opened.
+const STREAM_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Delay before rebuilding and resending a snapshot that the follower rejected, for example because
+/// its disk is full.
+const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(2);
 
-type Rpc<T> = std::result::Result<T, RPCError<Types>>;
+type RpcResult<T> = std::result::Result<T, RPCError<TypeConfig>>;
 
-/// Makes the way to each member of one group. A node that is alone has no [`Peers`]: every call says so.
+/// Creates the client for each member of one group. On a standalone node there is no
+/// [`PeerClient`], and every call fails.
 pub(crate) struct GroupNetwork {
     pub(crate) group: GroupId,
-    pub(crate) peers: Option<Arc<Peers>>,
-    pub(crate) own: Arc<OnceLock<Own>>,
+    pub(crate) peers: Option<Arc<PeerClient>>,
+    pub(crate) local: Arc<OnceLock<LocalMemberState>>,
 }
 
-/// This node's member of the group; known once that has started.
-pub(crate) struct Own {
-    /// What openraft shows of it.
-    pub(crate) metrics: WatchReceiverOf<Types, RaftMetrics<Types>>,
-    /// As of [`Log::purging`](crate::log_store::Log::purging).
-    pub(crate) purging: watch::Receiver<u64>,
+/// State of the local member, available once it has started.
+pub(crate) struct LocalMemberState {
+    /// The member's openraft metrics.
+    pub(crate) metrics: WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>,
+    /// See [`RaftLog::purge_target`](crate::log_store::RaftLog::purge_target).
+    pub(crate) purge_target: watch::Receiver<u64>,
 }
 
-/// The way to one member.
+/// The client for one remote member.
 pub(crate) struct MemberNetwork {
     group: GroupId,
     target: NodeId,
-    /// The replica that the group thinks it has.
+    /// The target's replica id according to the membership.
     replica: ReplicaId,
-    peers: Option<Arc<Peers>>,
-    /// Whether it is for signs of life only.
-    heartbeats: bool,
-    own: Arc<OnceLock<Own>>,
+    peers: Option<Arc<PeerClient>>,
+    /// Whether this client is used only for heartbeats.
+    is_heartbeat_client: bool,
+    local: Arc<OnceLock<LocalMemberState>>,
 }
 
-fn unreachable(why: impl ToString) -> RPCError<Types> {
-    RPCError::Unreachable(Unreachable::new(&AnyError::error(why)))
+fn unreachable(reason: impl ToString) -> RPCError<TypeConfig> {
+    RPCError::Unreachable(Unreachable::new(&AnyError::error(reason)))
 }
 
-/// The replica that alone may answer for a member; `None`: any that it has. One whose folder was emptied has forgotten what
-/// it voted and acknowledged, so it must not be counted as the one that the group knows: the others take it in anew, without it.
-pub(crate) fn meant(group: GroupId, membership: &Membership, member: NodeId, replica: ReplicaId) -> Option<ReplicaId> {
-    let of_two = votes_though_emptied(&voter_sets(membership), member);
-    // A node without its part of the metadata does not start.
-    (!of_two && group != GroupId::Metadata).then_some(replica)
+/// Returns the only replica that may respond on behalf of `member`, or `None` if any replica on
+/// that node may.
+///
+/// A replica whose directory was wiped has lost its votes and acknowledged entries, so it must not
+/// count as the member that the group knows. The other members add it again as a new replica,
+/// without its participation.
+pub(crate) fn required_replica(group: GroupId, membership: &Membership, member: NodeId, replica: ReplicaId) -> Option<ReplicaId> {
+    let accepts_any_replica = may_vote_after_wipe(&voter_sets(membership), member);
+    // A node that has lost its metadata replica does not start.
+    (!accepts_any_replica && group != GroupId::Metadata).then_some(replica)
 }
 
-/// Whether a voter counts even if its folder was emptied. Two cannot take one of them in anew without its answers, and nothing is
-/// decided without the other, which has all. That is so only while no larger set of voters counts beside, nor this member alone.
-pub(crate) fn votes_though_emptied(voter_sets: &[BTreeSet<NodeId>], member: NodeId) -> bool {
+/// Returns whether a voter still counts after its directory was wiped.
+///
+/// A group of two cannot re-add one voter without that voter's responses. Counting it is safe
+/// because nothing commits without the other voter, which has every entry. This holds only while no
+/// larger voter set is in effect, and none that consists of this member alone.
+pub(crate) fn may_vote_after_wipe(voter_sets: &[BTreeSet<NodeId>], member: NodeId) -> bool {
     let needs_another = |voters: &BTreeSet<NodeId>| voters.len() == 2 || (voters.len() == 1 && !voters.contains(&member));
     voter_sets.iter().any(|voters| voters.contains(&member)) && voter_sets.iter().all(needs_another)
 }
 
-/// Where a member of a group is asked something, or only a certain replica.
-pub(crate) fn path(group: GroupId, what: &str, only: Option<ReplicaId>) -> String {
-    match only {
-        Some(ReplicaId(only)) => format!("/peer/v1/raft/{group}/{what}/{only:032x}"),
-        None => format!("/peer/v1/raft/{group}/{what}"),
+/// Returns the path of a Raft RPC, addressed to a specific replica if `replica` is set.
+pub(crate) fn rpc_path(group: GroupId, method: &str, replica: Option<ReplicaId>) -> String {
+    match replica {
+        Some(ReplicaId(replica)) => format!("/peer/v1/raft/{group}/{method}/{replica:032x}"),
+        None => format!("/peer/v1/raft/{group}/{method}"),
     }
 }
 
-impl RaftNetworkFactory<Types> for GroupNetwork {
+impl RaftNetworkFactory<TypeConfig> for GroupNetwork {
     type Network = MemberNetwork;
 
-    async fn new_client(&mut self, target: u64, node: &Member) -> MemberNetwork {
+    async fn new_client(&mut self, target: u64, node: &GroupMember) -> MemberNetwork {
         let target = NodeId(target);
         if let Some(peers) = &self.peers
             && peers.address(target).is_none()
         {
-            peers.found_at(target, &node.rpc);
+            peers.set_address(target, &node.rpc);
         }
-        let (peers, own) = (self.peers.clone(), self.own.clone());
-        MemberNetwork { group: self.group, target, replica: node.replica, peers, heartbeats: false, own }
+        let (peers, local) = (self.peers.clone(), self.local.clone());
+        MemberNetwork { group: self.group, target, replica: node.replica, peers, is_heartbeat_client: false, local }
     }
 
-    async fn new_heartbeat_client(&mut self, target: u64, node: &Member) -> MemberNetwork {
-        MemberNetwork { heartbeats: true, ..self.new_client(target, node).await }
+    async fn new_heartbeat_client(&mut self, target: u64, node: &GroupMember) -> MemberNetwork {
+        MemberNetwork { is_heartbeat_client: true, ..self.new_client(target, node).await }
     }
 }
 
 impl MemberNetwork {
-    fn peers(&self) -> Rpc<&Arc<Peers>> {
+    fn peers(&self) -> RpcResult<&Arc<PeerClient>> {
         self.peers.as_ref().ok_or_else(|| unreachable("this node has no peers"))
     }
 
-    /// Whether no other can lead: a majority has known this member as its leader within the lease.
-    fn surely_leads(&self) -> bool {
-        let acknowledged = self.own.get().and_then(|own| own.metrics.borrow_watched().last_quorum_acked);
-        acknowledged.is_some_and(|at| at.into_inner().elapsed() < LEASE)
+    /// Returns whether a quorum has acknowledged this leader within the lease, so that no other
+    /// leader can exist.
+    fn has_valid_lease(&self) -> bool {
+        let acknowledged = self.local.get().and_then(|local| local.metrics.borrow_watched().last_quorum_acked);
+        acknowledged.is_some_and(|at| at.into_inner().elapsed() < LEADER_LEASE)
     }
 
-    /// Where the replica that is meant is asked this.
-    fn path(&self, what: &str) -> String {
-        let membership = self.own.get().map(|own| own.metrics.borrow_watched().membership_config.membership().clone());
-        path(self.group, what, membership.and_then(|membership| meant(self.group, &membership, self.target, self.replica)))
+    /// Returns the path of an RPC to the target, restricted to its required replica.
+    fn path(&self, method: &str) -> String {
+        let membership = self.local.get().map(|local| local.metrics.borrow_watched().membership_config.membership().clone());
+        rpc_path(self.group, method, membership.and_then(|membership| required_replica(self.group, &membership, self.target, self.replica)))
     }
 
-    /// Ends when the log is next to be let go of beyond what the member has.
-    fn left_behind(&self) -> BoxFuture<'static, RPCError<Types>> {
-        let Some(own) = self.own.get() else { return std::future::pending().boxed() };
-        let (metrics, mut purging, target) = (own.metrics.clone(), own.purging.clone(), self.target.0);
-        purging.mark_unchanged();
-        let has = move || metrics.borrow_watched().replication.as_ref().and_then(|all| *all.get(&target)?).map_or(0, |id| id.index);
+    /// Returns a future that resolves when the next purge goes past the follower's matched index.
+    fn wait_until_left_behind(&self) -> BoxFuture<'static, RPCError<TypeConfig>> {
+        let Some(local) = self.local.get() else { return std::future::pending().boxed() };
+        let (metrics, mut purge_target, target) = (local.metrics.clone(), local.purge_target.clone(), self.target.0);
+        purge_target.mark_unchanged();
+        let matched_index =
+            move || metrics.borrow_watched().replication.as_ref().and_then(|all| *all.get(&target)?).map_or(0, |id| id.index);
         async move {
-            while purging.changed().await.is_ok() {
-                let upto = *purging.borrow_and_update();
-                if has() < upto {
-                    return unreachable("it is so far behind that the log is not kept for it");
+            while purge_target.changed().await.is_ok() {
+                let upto = *purge_target.borrow_and_update();
+                if matched_index() < upto {
+                    return unreachable("follower is too far behind; the log is being purged");
                 }
             }
             std::future::pending().await
@@ -149,76 +163,88 @@ impl MemberNetwork {
         .boxed()
     }
 
-    async fn call(&self, what: &str, body: Bytes, option: &RPCOption) -> Rpc<Bytes> {
-        let path = self.path(what);
-        let call = self.peers()?.call(self.target, Lane::Votes, &path, body);
+    async fn call(&self, method: &str, body: Bytes, option: &RPCOption) -> RpcResult<Bytes> {
+        let path = self.path(method);
+        let call = self.peers()?.call(self.target, ConnectionClass::Votes, &path, body);
         match tokio::time::timeout(option.hard_ttl(), call).await {
-            Ok(answer) => answer.map_err(unreachable),
-            Err(_) => Err(unreachable(format!("no answer to {what} within {} ms", option.hard_ttl().as_millis()))),
+            Ok(response) => response.map_err(unreachable),
+            Err(_) => Err(unreachable(format!("{method} timed out after {} ms", option.hard_ttl().as_millis()))),
         }
     }
 }
 
-impl RaftNetworkV2<Types> for MemberNetwork {
+impl RaftNetworkV2<TypeConfig> for MemberNetwork {
     type SnapshotData = Bytes;
 
-    async fn append_entries(&mut self, mut rpc: AppendEntriesRequest<Types>, option: RPCOption) -> Rpc<AppendEntriesResponse<Types>> {
-        // A follower takes its rows for as new as this (`read_point/stale.rs`), and until a leader has committed an entry of its own term it does not
-        // know all that is committed. The log tells the rest.
-        let knows_all = rpc.leader_commit.is_none_or(|commit| commit.leader_id.term == rpc.vote.leader_id.term);
-        if !(knows_all && self.surely_leads()) {
+    async fn append_entries(
+        &mut self,
+        mut rpc: AppendEntriesRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
+        // Followers derive their staleness from the commit index in heartbeats
+        // (`replica::staleness`). A leader does not know the full commit index until it has
+        // committed an entry of its own term, so omit it until then. The replication stream still
+        // carries it.
+        let is_commit_index_current = rpc.leader_commit.is_none_or(|commit| commit.leader_id.term == rpc.vote.leader_id.term);
+        if !(is_commit_index_current && self.has_valid_lease()) {
             rpc.leader_commit = None;
         }
-        let answer = self.call("append", wire::append_chunks(&rpc).concat().into(), &option).await?;
-        let answer = wire::take_answer(&mut BytesMut::from(&answer[..])).map_err(unreachable)?;
-        Ok(answer.ok_or_else(|| unreachable("an answer that is cut off"))?.into())
+        let response = self.call("append", wire::encode_append_request(&rpc).concat().into(), &option).await?;
+        let response = wire::take_append_response(&mut BytesMut::from(&response[..])).map_err(unreachable)?;
+        Ok(response.ok_or_else(|| unreachable("truncated response"))?.into())
     }
 
-    fn stream_append<'s, S>(&'s mut self, input: S, option: RPCOption) -> BoxFuture<'s, Rpc<BoxStream<'s, Rpc<StreamAppendResult<Types>>>>>
+    fn stream_append<'s, S>(
+        &'s mut self,
+        input: S,
+        option: RPCOption,
+    ) -> BoxFuture<'s, RpcResult<BoxStream<'s, RpcResult<StreamAppendResult<TypeConfig>>>>>
     where
-        S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
+        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
-        if self.heartbeats {
+        if self.is_heartbeat_client {
             return stream_append_sequential(self, input, option);
         }
         async move {
-            // hyper goes on with a request whose answer is dropped, and it would take entries away from the next one.
-            let (answered, dropped) = oneshot::channel::<()>();
-            let chunks = input
-                .take_until(dropped)
-                .flat_map(|request| stream::iter(wire::append_chunks(&request)).map(|chunk| Ok::<_, io::Error>(Frame::data(chunk))));
+            // hyper keeps sending a request body after its response is dropped, which would steal
+            // entries from the next stream.
+            let (response_guard, dropped) = oneshot::channel::<()>();
+            let chunks = input.take_until(dropped).flat_map(|request| {
+                stream::iter(wire::encode_append_request(&request)).map(|chunk| Ok::<_, io::Error>(Frame::data(chunk)))
+            });
             let body = StreamBody::new(chunks).boxed_unsync();
             let request = Request::post(self.path("stream")).body(body).map_err(unreachable)?;
-            let begun = async {
-                let mut left_behind = self.left_behind();
+            let opened = async {
+                let mut left_behind = self.wait_until_left_behind();
                 let response = tokio::select! {
-                    response = self.peers()?.send(self.target, Lane::Log, request) => response.map_err(unreachable)?,
+                    response = self.peers()?.send(self.target, ConnectionClass::Log, request) => response.map_err(unreachable)?,
                     error = &mut left_behind => return Err(error),
                 };
                 if !response.status().is_success() {
-                    let answered = crate::peer::client::read_whole(&self.target.to_string(), response).await;
-                    return Err(answered.err().map_or_else(|| unreachable("an answer that is none"), unreachable));
+                    let body = crate::peer::client::read_response(&self.target.to_string(), response).await;
+                    return Err(body.err().map_or_else(|| unreachable("invalid response"), unreachable));
                 }
-                Ok(answers(response.into_body(), left_behind).inspect(move |_| _ = &answered).boxed())
+                Ok(response_stream(response.into_body(), left_behind).inspect(move |_| _ = &response_guard).boxed())
             };
-            match begun.await {
-                // openraft tries again at once: a thousand times a second, for each group, while a node is down or opens its shards.
+            match opened.await {
+                // Without a delay, openraft retries a thousand times per second per group while a
+                // node is down or opening its shards.
                 Err(error) => {
-                    tokio::time::sleep(STREAM_AGAIN).await;
+                    tokio::time::sleep(STREAM_RETRY_DELAY).await;
                     Err(error)
                 }
-                begun => begun,
+                opened => opened,
             }
         }
         .boxed()
     }
 
-    async fn vote(&mut self, rpc: VoteRequest<Types>, option: RPCOption) -> Rpc<VoteResponse<Types>> {
-        wire::decode_granted(self.call("vote", wire::encode_ask(&rpc), &option).await?).map_err(unreachable)
+    async fn vote(&mut self, rpc: VoteRequest<TypeConfig>, option: RPCOption) -> RpcResult<VoteResponse<TypeConfig>> {
+        wire::decode_vote_response(self.call("vote", wire::encode_vote_request(&rpc), &option).await?).map_err(unreachable)
     }
 
-    async fn pre_vote(&mut self, rpc: VoteRequest<Types>, option: RPCOption) -> Rpc<VoteResponse<Types>> {
-        wire::decode_granted(self.call("pre-vote", wire::encode_ask(&rpc), &option).await?).map_err(unreachable)
+    async fn pre_vote(&mut self, rpc: VoteRequest<TypeConfig>, option: RPCOption) -> RpcResult<VoteResponse<TypeConfig>> {
+        wire::decode_vote_response(self.call("pre-vote", wire::encode_vote_request(&rpc), &option).await?).map_err(unreachable)
     }
 
     async fn full_snapshot(
@@ -227,41 +253,50 @@ impl RaftNetworkV2<Types> for MemberNetwork {
         snapshot: Snapshot,
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
-    ) -> std::result::Result<SnapshotResponse<Types>, StreamingError<Types>> {
-        let lost = |why: String| StreamingError::Unreachable(Unreachable::new(&AnyError::error(why)));
-        let peers = self.peers.clone().ok_or_else(|| lost("this node has no peers".to_owned()))?;
+    ) -> std::result::Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        let to_streaming_error = |reason: String| StreamingError::Unreachable(Unreachable::new(&AnyError::error(reason)));
+        let peers = self.peers.clone().ok_or_else(|| to_streaming_error("this node has no peers".to_owned()))?;
         let body = wire::encode_snapshot(&vote, &snapshot);
-        // The receiver fetches the files that the snapshot names before it answers: that takes as long as it takes, and
-        // a connection that has died is noticed by its lack of signs of life.
+        // No timeout: the receiver fetches the snapshot's files before it responds, which can take
+        // arbitrarily long. Keep-alive pings detect a dead connection.
         let path = self.path("snapshot");
         let call = async {
-            let answer = peers.call(self.target, Lane::Files, &path, body).await;
-            if answer.is_err() {
-                tokio::time::sleep(SNAPSHOT_AGAIN).await;
+            let response = peers.call(self.target, ConnectionClass::Files, &path, body).await;
+            if response.is_err() {
+                tokio::time::sleep(SNAPSHOT_RETRY_DELAY).await;
             }
-            answer
+            response
         };
         tokio::select! {
             closed = cancel => Err(StreamingError::Closed(closed)),
-            answer = call => {
-                let mut answer = answer.map_err(|e| lost(e.to_string()))?;
-                Ok(SnapshotResponse::new(wire::decode_vote(&mut answer).map_err(|e| lost(e.to_string()))?))
+            response = call => {
+                let mut response = response.map_err(|e| to_streaming_error(e.to_string()))?;
+                Ok(SnapshotResponse::new(wire::decode_vote(&mut response).map_err(|e| to_streaming_error(e.to_string()))?))
             }
         }
     }
 
-    async fn transfer_leader(&mut self, req: TransferLeaderRequest<Types>, option: RPCOption) -> Rpc<TransferLeaderResponse<Types>> {
-        // A member that will not lead says why in its log; to the one who asked it is the same: it does not.
+    async fn transfer_leader(
+        &mut self,
+        req: TransferLeaderRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> RpcResult<TransferLeaderResponse<TypeConfig>> {
+        // A member that declines leadership logs the reason itself. The caller only needs to see
+        // that it does not become leader.
         self.call("transfer", wire::encode_transfer(&req), &option).await.map(|_| Ok(()))
     }
 }
 
-/// A follower's answers as they come, until it is `left_behind`.
-fn answers(body: Incoming, left_behind: BoxFuture<'static, RPCError<Types>>) -> impl Stream<Item = Rpc<StreamAppendResult<Types>>> {
+/// Returns the stream of a follower's responses, which fails when `wait_until_left_behind`
+/// resolves.
+fn response_stream(
+    body: Incoming,
+    left_behind: BoxFuture<'static, RPCError<TypeConfig>>,
+) -> impl Stream<Item = RpcResult<StreamAppendResult<TypeConfig>>> {
     stream::try_unfold((body, BytesMut::new(), left_behind), |(mut body, mut received, mut left_behind)| async move {
         loop {
-            if let Some(answer) = wire::take_answer(&mut received).map_err(unreachable)? {
-                return Ok(Some((answer, (body, received, left_behind))));
+            if let Some(response) = wire::take_append_response(&mut received).map_err(unreachable)? {
+                return Ok(Some((response, (body, received, left_behind))));
             }
             let frame = tokio::select! {
                 biased;
@@ -275,7 +310,7 @@ fn answers(body: Incoming, left_behind: BoxFuture<'static, RPCError<Types>>) -> 
                     }
                 }
                 None if received.is_empty() => return Ok(None),
-                None => return Err(unreachable("answers that are cut off")),
+                None => return Err(unreachable("truncated response stream")),
             }
         }
     })
@@ -291,62 +326,65 @@ mod tests {
     use crate::peer::PeerSecurity;
 
     #[test]
-    fn an_emptied_replica_votes_only_where_nothing_was_decided_without_the_other() {
-        let of = |sets: &[&[u64]]| {
-            let member = |id: u64| (id, Member { name: id.to_string(), replica: ReplicaId(id.into()), rpc: String::new() });
+    fn wiped_replica_votes_only_if_the_other_voter_has_every_commit() {
+        let required = |sets: &[&[u64]]| {
+            let member = |id: u64| (id, GroupMember { name: id.to_string(), replica: ReplicaId(id.into()), rpc: String::new() });
             let sets = sets.iter().map(|voters| voters.iter().copied().collect()).collect();
             let membership = Membership::new(sets, (1..=4).map(member).collect::<BTreeMap<_, _>>()).unwrap();
-            meant(GroupId::Shard(model::ShardId(1)), &membership, NodeId(2), ReplicaId(2))
+            required_replica(GroupId::Shard(model::ShardId(1)), &membership, NodeId(2), ReplicaId(2))
         };
-        assert_eq!([of(&[&[1, 2]]), of(&[&[2, 3], &[2, 4]]), of(&[&[1, 2], &[1]])], [None; 3]);
-        // What 1 and 2 decided, 3 may lack: with the vote of an emptied 2 it would lead.
-        for larger in [of(&[&[1, 2, 3]]), of(&[&[1, 2, 3], &[2, 4]]), of(&[&[2, 4], &[1, 2, 4]])] {
+        assert_eq!([required(&[&[1, 2]]), required(&[&[2, 3], &[2, 4]]), required(&[&[1, 2], &[1]])], [None; 3]);
+        // Node 3 may be missing entries that 1 and 2 committed, and could win with the vote of a
+        // wiped node 2.
+        for larger in [required(&[&[1, 2, 3]]), required(&[&[1, 2, 3], &[2, 4]]), required(&[&[2, 4], &[1, 2, 4]])] {
             assert_eq!(larger, Some(ReplicaId(2)));
         }
-        // What 2 decided alone, 1 may lack: it has not heard yet that it left.
-        assert_eq!([of(&[&[2]]), of(&[&[1, 2], &[2]])], [Some(ReplicaId(2)); 2]);
-        assert_eq!(of(&[&[1, 3]]), Some(ReplicaId(2)), "it only learns");
+        // Node 1 may be missing entries that 2 committed alone, because 1 does not know yet that it
+        // was removed.
+        assert_eq!([required(&[&[2]]), required(&[&[1, 2], &[2]])], [Some(ReplicaId(2)); 2]);
+        assert_eq!(required(&[&[1, 3]]), Some(ReplicaId(2)), "node 2 is only a learner");
     }
 
     #[tokio::test]
-    async fn a_stream_whose_answers_are_dropped_takes_no_more_entries() {
+    async fn dropping_the_response_stream_stops_consuming_entries() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let follower = Member { name: "follower".to_owned(), replica: ReplicaId(1), rpc: listener.local_addr().unwrap().to_string() };
-        // It keeps the request, and its answer goes on for ever.
-        let answer = |request: Request<Incoming>| async {
+        let follower = GroupMember { name: "follower".to_owned(), replica: ReplicaId(1), rpc: listener.local_addr().unwrap().to_string() };
+        // The handler holds on to the request and never ends its response.
+        let handler = |request: Request<Incoming>| async {
             let nothing = stream::pending::<io::Result<Frame<Bytes>>>().inspect(move |_| _ = &request);
             http::Response::new(StreamBody::new(nothing).boxed_unsync())
         };
         let (_open, closed) = watch::channel(false);
-        tokio::spawn(crate::peer::serve::serve(listener, None, crate::peer::PeerDoor::new(PeerSecurity::default()), 2, answer, closed));
-        let peers = Peers::new(NodeId(1), PeerSecurity::default(), crate::peer::client::Runtimes::here());
-        let mut group = GroupNetwork { group: GroupId::Metadata, peers: Some(peers), own: Arc::default() };
+        tokio::spawn(crate::peer::serve::serve(listener, None, crate::peer::PeerServer::new(PeerSecurity::default()), 2, handler, closed));
+        let peers = PeerClient::new(NodeId(1), PeerSecurity::default(), crate::peer::client::Runtimes::current());
+        let mut group = GroupNetwork { group: GroupId::Metadata, peers: Some(peers), local: Arc::default() };
 
-        let (mut entries, taken) = oneshot::channel::<AppendEntriesRequest<Types>>();
+        let (mut entries, entries_rx) = oneshot::channel::<AppendEntriesRequest<TypeConfig>>();
         let mut to_follower = group.new_client(2, &follower).await;
-        let patience = Duration::from_secs(60);
-        drop(to_follower.stream_append(taken.map(|entry| entry.unwrap()).into_stream(), RPCOption::new(patience)).await.unwrap());
-        tokio::time::timeout(patience, entries.closed()).await.expect("nobody waits for entries any more");
+        let timeout = Duration::from_secs(60);
+        drop(to_follower.stream_append(entries_rx.map(|entry| entry.unwrap()).into_stream(), RPCOption::new(timeout)).await.unwrap());
+        tokio::time::timeout(timeout, entries.closed()).await.expect("the entry stream must be dropped");
     }
 
-    /// A sign of life that waits behind megabytes of the log is none.
+    /// A heartbeat that waits behind megabytes of log entries would arrive too late.
     #[tokio::test]
-    async fn heartbeats_do_not_share_the_connection_of_the_log() {
-        let peers = Peers::new(NodeId(1), PeerSecurity { secret: None, tls: None }, crate::peer::client::Runtimes::here());
-        let mut group = GroupNetwork { group: GroupId::Metadata, peers: Some(peers.clone()), own: Arc::default() };
-        // Nobody listens at port 1: which connection was wanted is known all the same.
-        let follower = Member { name: "follower".to_owned(), replica: model::ReplicaId(1), rpc: "127.0.0.1:1".to_owned() };
+    async fn heartbeats_do_not_use_the_log_connection() {
+        let peers = PeerClient::new(NodeId(1), PeerSecurity { secret: None, tls: None }, crate::peer::client::Runtimes::current());
+        let mut group = GroupNetwork { group: GroupId::Metadata, peers: Some(peers.clone()), local: Arc::default() };
+        // Nothing listens on port 1, but the requested connection class is still recorded.
+        let follower = GroupMember { name: "follower".to_owned(), replica: model::ReplicaId(1), rpc: "127.0.0.1:1".to_owned() };
         let option = RPCOption::new(Duration::from_secs(10));
         let heartbeat =
             || stream::iter([AppendEntriesRequest { vote: Vote::new(1, 1), prev_log_id: None, leader_commit: None, entries: vec![] }]);
 
         let mut to_follower = group.new_heartbeat_client(2, &follower).await;
-        let answers = to_follower.stream_append(heartbeat(), option.clone()).await.expect("it begins at once").collect::<Vec<_>>().await;
-        assert!(matches!(answers[..], [Err(RPCError::Unreachable(_))]), "{answers:?}");
-        assert_eq!(peers.lanes(), [Lane::Votes]);
+        let responses =
+            to_follower.stream_append(heartbeat(), option.clone()).await.expect("the stream opens immediately").collect::<Vec<_>>().await;
+        assert!(matches!(responses[..], [Err(RPCError::Unreachable(_))]), "{responses:?}");
+        assert_eq!(peers.connection_classes(), [ConnectionClass::Votes]);
 
         let mut to_follower = group.new_client(2, &follower).await;
         assert!(to_follower.stream_append(heartbeat(), option).await.is_err());
-        assert_eq!(peers.lanes(), [Lane::Votes, Lane::Log]);
+        assert_eq!(peers.connection_classes(), [ConnectionClass::Votes, ConnectionClass::Log]);
     }
 }

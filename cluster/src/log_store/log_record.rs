@@ -1,12 +1,13 @@
-//! A raft entry as a record of the log, and what is kept beside the log.
+//! Encoding of Raft entries as WAL records, and of the hard state stored next to the log.
 //!
 //! ```text
-//! kind 1 (normal)      the proposal's own bytes: a shard's entry or metadata commands
-//! kind 2 (blank)       nothing
-//! kind 3 (membership)  | format u8 = 1 | JSON {"configs": [[node, …], …], "nodes": {node: {name, replica, rpc?}}} |
+//! kind 1 (normal)      the proposal's bytes: a shard entry or metadata commands
+//! kind 2 (blank)       empty
+//! kind 3 (membership)  | format u8 = 1 |
+//!                      | JSON {"configs": [[node, …], …], "nodes": {node: {name, replica, rpc?}}} |
 //!
-//! hard state           | format u8 = 1 | flags u8: 1 voted, 2 vote committed, 4 purged | vote term u64 | vote node u64 |
-//!                      | purged term u64 | purged index u64 |
+//! hard state           | format u8 = 1 | flags u8: 1 voted, 2 vote committed, 4 purged |
+//!                      | vote term u64 | vote node u64 | purged term u64 | purged index u64 |
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,7 +20,7 @@ use openraft::vote::RaftLeaderId;
 use serde::{Deserialize, Serialize};
 use storage::wal::Record;
 
-use crate::group::{GroupKind, LogId, Member, Membership, Proposal, RaftEntry, StoredMembership, Vote, log_id};
+use crate::group::{GroupKind, GroupMember, LogId, Membership, Proposal, RaftEntry, StoredMembership, Vote, log_id};
 
 pub(crate) const NORMAL: u8 = 1;
 pub(crate) const BLANK: u8 = 2;
@@ -30,7 +31,7 @@ const HARD_STATE_FORMAT: u8 = 1;
 const HARD_STATE_BYTES: usize = 34;
 
 #[derive(Serialize, Deserialize)]
-struct MemberText {
+struct MemberJson {
     name: String,
     replica: ReplicaId,
     #[serde(skip_serializing_if = "String::is_empty", default)]
@@ -38,58 +39,58 @@ struct MemberText {
 }
 
 #[derive(Serialize, Deserialize)]
-struct MembershipText {
-    /// Where the membership stands in the log; in a record of the log its own place says so.
+struct MembershipJson {
+    /// The log id of the membership. Omitted in a log record, whose own position provides it.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     at: Option<(Term, LogIndex)>,
     configs: Vec<BTreeSet<u64>>,
-    nodes: BTreeMap<u64, MemberText>,
+    nodes: BTreeMap<u64, MemberJson>,
 }
 
-/// Bytes of a membership, with its place in the log where it is kept outside the log.
+/// Encodes a membership. `at` is its log id, which is needed when it is stored outside the log.
 pub(crate) fn encode_membership(at: Option<&LogId>, membership: &Membership) -> Vec<u8> {
-    let text = MembershipText {
+    let json = MembershipJson {
         at: at.map(|id| (Term(id.leader_id.term), LogIndex(id.index))),
         configs: membership.get_joint_config().clone(),
         nodes: membership
             .nodes()
-            .map(|(id, m)| (*id, MemberText { name: m.name.clone(), replica: m.replica, rpc: m.rpc.clone() }))
+            .map(|(id, m)| (*id, MemberJson { name: m.name.clone(), replica: m.replica, rpc: m.rpc.clone() }))
             .collect(),
     };
     let mut bytes = vec![MEMBERSHIP_FORMAT];
-    serde_json::to_writer(&mut bytes, &text).expect("writing to memory");
+    serde_json::to_writer(&mut bytes, &json).expect("serializing to memory cannot fail");
     bytes
 }
 
-/// Reads a membership back.
+/// Decodes a membership.
 pub(crate) fn decode_membership(bytes: &[u8]) -> io::Result<StoredMembership> {
-    let text = match bytes {
-        [MEMBERSHIP_FORMAT, json @ ..] => serde_json::from_slice::<MembershipText>(json).map_err(io::Error::other)?,
-        _ => return Err(newer("membership", bytes.first().copied(), MEMBERSHIP_FORMAT)),
+    let parsed = match bytes {
+        [MEMBERSHIP_FORMAT, json @ ..] => serde_json::from_slice::<MembershipJson>(json).map_err(io::Error::other)?,
+        _ => return Err(unsupported_format("membership", bytes.first().copied(), MEMBERSHIP_FORMAT)),
     };
-    let nodes: BTreeMap<u64, Member> =
-        text.nodes.into_iter().map(|(id, m)| (id, Member { name: m.name, replica: m.replica, rpc: m.rpc })).collect();
+    let nodes: BTreeMap<u64, GroupMember> =
+        parsed.nodes.into_iter().map(|(id, m)| (id, GroupMember { name: m.name, replica: m.replica, rpc: m.rpc })).collect();
     let membership =
-        if text.configs.is_empty() { Membership::default() } else { Membership::new(text.configs, nodes).map_err(io::Error::other)? };
-    Ok(StoredMembership::new(text.at.map(|(term, index)| log_id(term, index)), membership))
+        if parsed.configs.is_empty() { Membership::default() } else { Membership::new(parsed.configs, nodes).map_err(io::Error::other)? };
+    Ok(StoredMembership::new(parsed.at.map(|(term, index)| log_id(term, index)), membership))
 }
 
-/// The record's entry.
+/// Decodes a WAL record into a Raft entry.
 pub(crate) fn decode_entry(kind: GroupKind, record: Record) -> io::Result<RaftEntry> {
     let payload = match record.kind {
         NORMAL => EntryPayload::Normal(Proposal::decode(kind, record.payload, record.index.0)?),
         BLANK => EntryPayload::Blank,
         MEMBERSHIP => EntryPayload::Membership(decode_membership(&record.payload)?.membership().clone()),
         other => {
-            let what = format!("entry {} of the log has kind {other}, which this program does not know", record.index);
-            return Err(io::Error::new(io::ErrorKind::InvalidData, what));
+            let message = format!("log entry {} has unknown kind {other}", record.index);
+            return Err(io::Error::new(io::ErrorKind::InvalidData, message));
         }
     };
     Ok(RaftEntry { log_id: log_id(record.term, record.index), payload })
 }
 
-/// The kind and bytes of an entry's record.
-pub(crate) fn encode_payload(payload: &EntryPayload<Proposal, u64, Member>) -> (u8, Bytes) {
+/// Returns the record kind and bytes of an entry's payload.
+pub(crate) fn encode_payload(payload: &EntryPayload<Proposal, u64, GroupMember>) -> (u8, Bytes) {
     match payload {
         EntryPayload::Normal(proposal) => (NORMAL, proposal.bytes().clone()),
         EntryPayload::Blank => (BLANK, Bytes::new()),
@@ -97,7 +98,8 @@ pub(crate) fn encode_payload(payload: &EntryPayload<Proposal, u64, Member>) -> (
     }
 }
 
-/// What is kept durably beside a log: raft's vote, and the last entry purged (its record is gone, its term is asked for).
+/// Durable state stored next to the log: the Raft vote and the last purged log id, whose term Raft
+/// still needs.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct HardState {
     pub(crate) vote: Option<Vote>,
@@ -123,23 +125,23 @@ impl HardState {
 
     pub(crate) fn decode(bytes: &[u8]) -> io::Result<HardState> {
         if bytes.first() != Some(&HARD_STATE_FORMAT) || bytes.len() != HARD_STATE_BYTES {
-            return Err(newer("hard state", bytes.first().copied(), HARD_STATE_FORMAT));
+            return Err(unsupported_format("hard state", bytes.first().copied(), HARD_STATE_FORMAT));
         }
-        let number = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"));
+        let read_u64 = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"));
         let flags = bytes[1];
         let vote = (flags & 1 != 0).then(|| match flags & 2 != 0 {
-            true => Vote::new_committed(number(2), number(10)),
-            false => Vote::new(number(2), number(10)),
+            true => Vote::new_committed(read_u64(2), read_u64(10)),
+            false => Vote::new(read_u64(2), read_u64(10)),
         });
-        let purged = (flags & 4 != 0).then(|| log_id(Term(number(18)), LogIndex(number(26))));
+        let purged = (flags & 4 != 0).then(|| log_id(Term(read_u64(18)), LogIndex(read_u64(26))));
         Ok(HardState { vote, purged })
     }
 }
 
-fn newer(what: &str, found: Option<u8>, known: u8) -> io::Error {
-    let found = found.map_or_else(|| "none".to_owned(), |f| f.to_string());
-    let text = format!("{what} has format {found}, this program knows {known}: start a newer alluvium");
-    io::Error::new(io::ErrorKind::InvalidData, text)
+fn unsupported_format(object: &str, actual: Option<u8>, supported: u8) -> io::Error {
+    let actual = actual.map_or_else(|| "none".to_owned(), |f| f.to_string());
+    let message = format!("unsupported {object} format {actual} (this version supports {supported}): upgrade alluvium");
+    io::Error::new(io::ErrorKind::InvalidData, message)
 }
 
 #[cfg(test)]
@@ -147,21 +149,21 @@ mod tests {
     use super::*;
 
     fn one_voter() -> Membership {
-        let member = Member { name: "n1".to_owned(), replica: ReplicaId(u128::MAX - 7), rpc: "n1:2559".to_owned() };
+        let member = GroupMember { name: "n1".to_owned(), replica: ReplicaId(u128::MAX - 7), rpc: "n1:2559".to_owned() };
         Membership::new(vec![BTreeSet::from([3])], BTreeMap::from([(3, member)])).unwrap()
     }
 
     #[test]
-    fn a_membership_survives_its_bytes() {
+    fn membership_round_trips() {
         let at = log_id(Term(4), LogIndex(9));
-        let back = decode_membership(&encode_membership(Some(&at), &one_voter())).unwrap();
-        assert_eq!(back, StoredMembership::new(Some(at), one_voter()));
+        let decoded = decode_membership(&encode_membership(Some(&at), &one_voter())).unwrap();
+        assert_eq!(decoded, StoredMembership::new(Some(at), one_voter()));
         let none = decode_membership(&encode_membership(None, &Membership::default())).unwrap();
         assert_eq!(none, StoredMembership::default());
     }
 
     #[test]
-    fn hard_state_survives_its_bytes() {
+    fn hard_state_round_trips() {
         let vote = Some(Vote::new_committed(7, 3));
         let purged = Some(log_id(Term(6), LogIndex(41)));
         for state in [
@@ -175,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_format_is_refused_by_number() {
+    fn newer_format_is_rejected_with_its_version() {
         let mut bytes = HardState::default().encode();
         bytes[0] = 9;
         assert!(HardState::decode(&bytes).unwrap_err().to_string().contains("format 9"));
@@ -184,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_of_an_unknown_kind_is_refused() {
+    fn unknown_record_kind_is_rejected() {
         let record = Record { kind: 77, term: Term(1), index: LogIndex(5), payload: Bytes::new() };
         assert!(decode_entry(GroupKind::Shard, record).unwrap_err().to_string().contains("kind 77"));
     }

@@ -1,4 +1,4 @@
-//! What the metadata group is asked to decide, and its bytes.
+//! Commands of the metadata group, their results and their encoding.
 //!
 //! ```text
 //! entry = | format u8 = 1 | JSON array of commands |
@@ -17,173 +17,183 @@ use crate::tokens::Token;
 use crate::{Error, Result};
 
 const FORMAT: u8 = 1;
-/// Bytes of names in one entry, about: with quotes, types and brackets it stays below a shard's entry.
-pub(super) const ENTRY_NAME_BYTES: usize = 128 << 10;
-/// Bytes that a command or column adds beside its names, about.
+/// Approximate maximum bytes of names per entry. With JSON overhead, the entry stays below the size
+/// limit of a shard entry.
+pub(super) const MAX_ENTRY_NAME_BYTES: usize = 128 << 10;
+/// Approximate encoded size of a command or column, excluding its names.
 pub(super) const OVERHEAD_BYTES: usize = 64;
 
-/// One thing to decide.
+/// A change to the cluster state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Command {
-    /// The cluster comes into being with these shards; the first one decides.
-    Found {
-        /// Its number.
+    /// Creates the cluster with these shards. Only the first such command takes effect.
+    Bootstrap {
+        /// The cluster id.
         cluster: u128,
-        /// Its shards.
+        /// The initial shards.
         shards: ShardMap,
-        /// Replicas that a shard should have, where there are so many storage nodes.
-        #[serde(default = "alone")]
+        /// The replication factor, provided that there are enough storage nodes.
+        #[serde(default = "default_replication")]
         replication: u32,
-        /// The nodes that found it.
+        /// The initial nodes.
         #[serde(default)]
         nodes: Vec<NodeInfo>,
     },
-    /// A node has started: it is new, or has other addresses now.
+    /// Registers a new node, or updates the record of one that has restarted.
     Register(NodeInfo),
-    /// Whether shards may be placed on a node.
+    /// Sets whether shards may be placed on a node.
     SetNodeState {
         node: NodeId,
         state: NodeState,
-        /// Only if no other nodes drain than these, of which the asker knew.
+        /// If set, the command fails when any other node outside this list is draining.
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        beside: Option<Vec<NodeId>>,
+        expected_draining: Option<Vec<NodeId>>,
     },
-    /// A node is gone for ever, an operator says.
-    GiveUp { node: NodeId },
-    /// Where a shard's replicas should be, if they should still be where the asker thought.
-    Place {
+    /// Permanently removes a node, at an operator's request.
+    RemoveNode { node: NodeId },
+    /// Sets a shard's placement, provided that the current placement equals `expected`.
+    SetPlacement {
         shard: ShardId,
-        were: Vec<NodeId>,
+        expected: Vec<NodeId>,
         replicas: Vec<NodeId>,
-        /// By the asker's clock; `None`: an older program asked.
+        /// The request time by the proposer's clock. Older versions omit it.
         #[serde(default)]
-        asked: Option<Timestamp>,
+        requested_at: Option<Timestamp>,
     },
-    /// A shard's replicas are where they should be, if they should still be there.
-    Placed { shard: ShardId, replicas: Vec<NodeId>, at: Timestamp },
-    /// A shard's range is to become two, if it still has the version that the asker knew.
-    Split { shard: ShardId, at: u64, version: Epoch, asked: Timestamp },
-    /// A split that this group has forgotten with lost members has taken place in the shard, and has made this one.
-    SplitAgain { shard: ShardId, child: ShardId, at: u64, version: Epoch, asked: Timestamp },
-    /// The shard that was split off is kept by a majority of its replicas: it has its place in the map.
-    SplitLive { shard: ShardId, child: ShardId, at: Timestamp },
-    /// A database; one that exists alike is fine.
+    /// Marks a move as complete, provided that `replicas` is still the shard's placement.
+    CompleteMove { shard: ShardId, replicas: Vec<NodeId>, at: Timestamp },
+    /// Starts splitting a shard, provided that its range still has this version.
+    StartSplit { shard: ShardId, at: u64, version: Epoch, requested_at: Timestamp },
+    /// Restores the record of a split that the shard has performed but that was lost in metadata
+    /// recovery.
+    RestoreSplit { shard: ShardId, child: ShardId, at: u64, version: Epoch, requested_at: Timestamp },
+    /// Adds the child shard to the shard map, once a quorum of its replicas holds it.
+    CompleteSplit { shard: ShardId, child: ShardId, at: Timestamp },
+    /// Creates a database. Succeeds if an identical one exists.
     CreateDatabase {
         name: Arc<str>,
-        /// `None`: the default one, or whatever an existing database has.
+        /// `None` selects the default, or matches any existing database.
         routing_tag: Option<Arc<str>>,
-        /// `None`: for ever, or whatever an existing database has.
+        /// `None` retains rows forever, or matches any existing database.
         retention_ns: Option<i64>,
     },
-    /// Tables and columns; those there already alike are fine.
+    /// Adds tables and columns. Identical existing ones are accepted.
     AddColumns {
         database: Arc<str>,
         tables: Vec<(Arc<str>, Vec<NewColumn>)>,
-        /// A table gets none of them where one conflicts. `false`: an older program asked, and what it was given must stay as it is.
+        /// Whether a conflict prevents all of a table's columns from being added. `false` in
+        /// commands from older versions, which must replay with their original result.
         #[serde(default)]
         all_or_none: bool,
     },
-    /// Forgets a database.
+    /// Drops a database.
     DropDatabase {
         name: Arc<str>,
-        /// Drawn by whoever asks: the same again, the answer having been lost, gets the same answer.
+        /// A random id chosen by the proposer. A retry with the same id gets the same result.
         #[serde(default)]
-        asked: u128,
+        request_id: u128,
     },
-    /// Forgets a table.
+    /// Drops a table.
     DropTable {
         database: Arc<str>,
         table: Arc<str>,
-        /// As of [`DropDatabase`](Command::DropDatabase).
+        /// See [`DropDatabase`](Command::DropDatabase).
         #[serde(default)]
-        asked: u128,
+        request_id: u128,
     },
-    /// Sets how long rows are kept.
+    /// Sets a database's retention period.
     SetRetention { database: Arc<str>, retention_ns: Option<i64> },
-    /// Rows older than this are refused and hidden; never moves back.
-    Cutoff { database: DatabaseId, cutoff: Timestamp },
-    /// The time that cutoffs are taken from has come so far: what a node goes on from when it starts again.
-    Time { now: Timestamp },
-    /// An access token; the same one again is fine.
+    /// Advances the retention cutoff, before which rows are rejected and hidden. It never moves
+    /// back.
+    AdvanceCutoff { database: DatabaseId, cutoff: Timestamp },
+    /// Persists the time of the retention clock, from which a restarted node resumes.
+    RecordTime { now: Timestamp },
+    /// Creates an access token. Succeeds if an identical one exists.
     CreateToken { token: Token },
-    /// An access token instead of whatever has its name.
+    /// Creates an access token, replacing any with the same name.
     ResetToken { token: Token },
-    /// Forgets an access token; one that is unknown is fine.
+    /// Revokes an access token. Succeeds if it does not exist.
     RevokeToken { name: Arc<str> },
 }
 
-/// What became of a command; the same on every member.
+/// The result of applying a command; identical on every member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Decided {
-    /// It is so, now or already.
+pub(crate) enum CommandResult {
+    /// The command took effect, now or earlier.
     Done,
-    /// What could be added is there; these could not.
-    Added { refused: Vec<SchemaError> },
-    /// The shard that is to be split off has this number.
-    SplitOff { child: ShardId },
-    /// These tables are forgotten; their rows go with a drop entry in every shard.
+    /// All columns were added except those in `rejected`.
+    ColumnsAdded { rejected: Vec<SchemaError> },
+    /// The split has started, and the child shard has this id.
+    SplitStarted { child: ShardId },
+    /// These tables were dropped. A drop entry in every shard removes their rows.
     Dropped { tables: Vec<TableId> },
-    /// A name that may not be used, or too many.
+    /// A name is invalid, or a schema limit was reached.
     Schema(SchemaError),
-    /// The database is unknown.
-    NoDatabase,
-    /// The table is unknown.
-    NoTable,
-    /// The database exists with another routing tag or retention.
+    /// The database does not exist.
+    DatabaseNotFound,
+    /// The table does not exist.
+    TableNotFound,
+    /// The database exists with a different routing tag or retention period.
     DatabaseExists { routing_tag: Arc<str> },
     /// Another token has this name.
     TokenExists,
-    /// There is no room for another token.
+    /// The maximum number of tokens has been reached.
     TooManyTokens,
-    /// Without an admin of all databases nobody could make or revoke tokens any more.
-    NoAdminLeft,
-    /// What was asked for rests on a state that is no more, or names what is not there.
-    Outdated,
+    /// The token is the last admin token for all databases, which is needed to manage tokens.
+    LastAdminToken,
+    /// The command was based on stale state, or refers to something that does not exist.
+    PreconditionFailed,
 }
 
-impl Decided {
-    /// The error that it means, if it means one; `name` is that of the database or token that was decided on.
-    pub(crate) fn expect_done(self, name: &str, table: Option<&str>) -> Result<()> {
+impl CommandResult {
+    /// Converts a failed result into an error. `name` is the database or token that the command
+    /// referred to.
+    pub(crate) fn into_result(self, name: &str, table: Option<&str>) -> Result<()> {
         match self {
-            Decided::Done | Decided::Added { .. } | Decided::Dropped { .. } | Decided::SplitOff { .. } => Ok(()),
-            Decided::Schema(error) => Err(Error::Schema(error)),
-            Decided::NoDatabase => Err(Error::NoDatabase { name: name.to_owned() }),
-            Decided::TokenExists => Err(Error::TokenExists { name: name.to_owned() }),
-            Decided::TooManyTokens => Err(Error::TooManyTokens),
-            Decided::NoAdminLeft => Err(Error::NoAdminLeft),
-            Decided::NoTable => Err(Error::NoTable { name: table.unwrap_or_default().to_owned() }),
-            Decided::DatabaseExists { routing_tag } => {
+            CommandResult::Done
+            | CommandResult::ColumnsAdded { .. }
+            | CommandResult::Dropped { .. }
+            | CommandResult::SplitStarted { .. } => Ok(()),
+            CommandResult::Schema(error) => Err(Error::Schema(error)),
+            CommandResult::DatabaseNotFound => Err(Error::DatabaseNotFound { name: name.to_owned() }),
+            CommandResult::TokenExists => Err(Error::TokenExists { name: name.to_owned() }),
+            CommandResult::TooManyTokens => Err(Error::TooManyTokens),
+            CommandResult::LastAdminToken => Err(Error::LastAdminToken),
+            CommandResult::TableNotFound => Err(Error::TableNotFound { name: table.unwrap_or_default().to_owned() }),
+            CommandResult::DatabaseExists { routing_tag } => {
                 Err(Error::DatabaseExists { name: name.to_owned(), routing_tag: routing_tag.to_string() })
             }
-            Decided::Outdated => Err(Error::Outdated { what: name.to_owned() }),
+            CommandResult::PreconditionFailed => Err(Error::PreconditionFailed { detail: name.to_owned() }),
         }
     }
 }
 
-/// A cluster from before it could have peers: each shard once.
-fn alone() -> u32 {
+/// Clusters created before replication was supported have one replica per shard.
+fn default_replication() -> u32 {
     1
 }
 
 impl Command {
-    /// The bytes of commands in order.
+    /// Encodes commands in order.
     pub(crate) fn encode(commands: &[Command]) -> Bytes {
         let mut bytes = vec![FORMAT];
-        serde_json::to_writer(&mut bytes, commands).expect("writing to memory");
+        serde_json::to_writer(&mut bytes, commands).expect("serializing to memory cannot fail");
         bytes.into()
     }
 
-    /// Reads commands back.
+    /// Decodes the commands of an entry.
     pub(crate) fn decode(bytes: &[u8]) -> std::result::Result<Vec<Command>, DecodeError> {
         match bytes {
-            [FORMAT, json @ ..] => serde_json::from_slice(json).map_err(|e| DecodeError { what: "metadata command", at: 1 + e.column() }),
-            _ => Err(DecodeError { what: "format of metadata commands (start a newer alluvium)", at: 0 }),
+            [FORMAT, json @ ..] => {
+                serde_json::from_slice(json).map_err(|e| DecodeError { element: "metadata command", offset: 1 + e.column() })
+            }
+            _ => Err(DecodeError { element: "metadata command format (upgrade alluvium)", offset: 0 }),
         }
     }
 }
 
-/// Its bytes in an entry, about.
-pub(super) fn bytes_of(command: &Command) -> usize {
+/// Returns the approximate encoded size of a command.
+pub(super) fn estimated_size(command: &Command) -> usize {
     OVERHEAD_BYTES
         + match command {
             Command::AddColumns { tables, .. } => tables
@@ -194,25 +204,25 @@ pub(super) fn bytes_of(command: &Command) -> usize {
         }
 }
 
-/// Cuts a long list of columns into lists that fit an entry.
-pub(super) fn cut(tables: Vec<(Arc<str>, Vec<NewColumn>)>) -> Vec<Vec<(Arc<str>, Vec<NewColumn>)>> {
+/// Splits a long list of columns into lists that each fit in one entry.
+pub(super) fn split_columns(tables: Vec<(Arc<str>, Vec<NewColumn>)>) -> Vec<Vec<(Arc<str>, Vec<NewColumn>)>> {
     let mut lists: Vec<Vec<(Arc<str>, Vec<NewColumn>)>> = Vec::new();
-    let mut room = 0;
+    let mut remaining = 0;
     for (name, columns) in tables {
-        let mut fresh = true;
+        let mut needs_table_header = true;
         for column in columns {
             let bytes = column.name.len() + OVERHEAD_BYTES;
-            if room < bytes + name.len() + OVERHEAD_BYTES {
+            if remaining < bytes + name.len() + OVERHEAD_BYTES {
                 lists.push(Vec::new());
-                room = ENTRY_NAME_BYTES - OVERHEAD_BYTES;
-                fresh = true;
+                remaining = MAX_ENTRY_NAME_BYTES - OVERHEAD_BYTES;
+                needs_table_header = true;
             }
-            let list = lists.last_mut().expect("there is room in it");
-            if std::mem::take(&mut fresh) {
+            let list = lists.last_mut().expect("a list with free capacity exists");
+            if std::mem::take(&mut needs_table_header) {
                 list.push((name.clone(), Vec::new()));
-                room -= name.len() + OVERHEAD_BYTES;
+                remaining -= name.len() + OVERHEAD_BYTES;
             }
-            room -= bytes;
+            remaining -= bytes;
             list.last_mut().expect("just pushed").1.push(column);
         }
     }
@@ -224,14 +234,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn long_lists_are_cut_to_fit_and_nothing_is_lost() {
+    fn long_column_lists_are_split_without_loss() {
         let column = |i: usize| NewColumn { name: format!("{i:0200}").into(), field: None };
         let tables: Vec<(Arc<str>, Vec<NewColumn>)> = (0..40).map(|t| (format!("t{t}").into(), (0..t * 3).map(column).collect())).collect();
-        let lists = cut(tables.clone());
+        let lists = split_columns(tables.clone());
         assert!(lists.len() > 1);
         for list in &lists {
             let command = Command::AddColumns { database: "d".into(), tables: list.clone(), all_or_none: true };
-            assert!(bytes_of(&command) <= ENTRY_NAME_BYTES);
+            assert!(estimated_size(&command) <= MAX_ENTRY_NAME_BYTES);
         }
         let flat = |tables: &[(Arc<str>, Vec<NewColumn>)]| -> Vec<(Arc<str>, Arc<str>)> {
             tables.iter().flat_map(|(t, cs)| cs.iter().map(|c| (t.clone(), c.name.clone()))).collect()

@@ -1,96 +1,103 @@
-//! How a node that does not lead the metadata group knows its state: it asks a member for what is newer, again and again.
+//! The metadata watch: nodes other than the metadata leader long-poll a peer for state changes.
 //!
-//! A member that is told by the group's log does so too, for it may have been let go and nobody tells it. Any storage node may be
-//! asked, so that the few members need not answer everybody: it answers as soon as there is something newer, or after a while
-//! that there is not, and how long ago the group's leader said so. One that does not answer, or does not know for too
-//! long (two that follow each other would never hear anything), is left for the next. What this node shows is thereby a little old at times, never wrong: who needs what was decided
-//! before now asks the leader first (`Metadata::refresh`).
+//! Members that receive the Raft log also watch, because a removed member is not notified of its
+//! removal. Any storage node can serve a watch, which spreads the load beyond the few members. It
+//! responds as soon as it has newer state, or after a timeout, and reports how long ago the leader
+//! confirmed that state. A watcher switches to the next peer if the current one does not respond or
+//! its state is too old; two nodes that watch each other would otherwise never see an update. The
+//! local state may therefore be slightly stale, but is never wrong. Callers that need every
+//! committed change use `MetadataClient::refresh`.
 //!
-//! The leader listens too, now and then: members that were given up may have come back together, and lead each other. Nobody of the
-//! living asks them, and they hear from those what has become of them.
+//! The leader polls occasionally too. Removed members may come back together and elect a leader
+//! among themselves. No live node contacts them, so polling is how they learn of their removal.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use model::NodeId;
 
-use super::news::News;
-use super::{Metadata, Published, recover};
+use super::news::MetadataDelta;
+use super::{MetadataClient, PublishedState, recover};
 use crate::Error;
-use crate::directory::blocking::blocking;
+use crate::directory::blocking::run_blocking;
 use crate::nodes::{NodeInfo, NodeState};
-use crate::peer::{Lane, Peers};
+use crate::peer::{ConnectionClass, PeerClient};
 
-/// How long a member may wait for something newer before it answers that there is nothing.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(5);
-/// After all were asked in vain.
-const TRY_AGAIN: Duration = Duration::from_millis(100);
-/// What the leader said so long ago is not passed on.
-pub(super) const TOO_OLD: Duration = Duration::from_secs(15);
+/// Maximum time for which a watch request waits for newer state before it returns an empty
+/// response.
+pub(crate) const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Delay after every peer has been tried without success.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// State that the leader last confirmed longer ago than this is not served to watchers.
+pub(super) const MAX_STATE_AGE: Duration = Duration::from_secs(15);
 
-impl Metadata {
-    /// Whether this node has lately heard what the leader says, from whomever.
-    pub(crate) fn has_fresh_news(&self) -> bool {
-        self.published.fresh.lock().is_some_and(|fresh| fresh.elapsed() < TOO_OLD)
+impl MetadataClient {
+    /// Returns whether this node has recently received state confirmed by the leader, directly or
+    /// indirectly.
+    pub(crate) fn is_state_fresh(&self) -> bool {
+        self.published.confirmed_at.lock().is_some_and(|confirmed_at| confirmed_at.elapsed() < MAX_STATE_AGE)
     }
 
-    /// The nodes that may be members, the likeliest first: the storage nodes that were not given up. While this node knows of none, or has
-    /// heard nothing since its start, also everybody else whom it has met: those that it knows from before may all have been replaced.
-    pub(super) fn may_know(&self, peers: &Peers) -> Vec<NodeId> {
+    /// Returns the nodes that may be members of the metadata group, most likely first.
+    ///
+    /// These are the storage nodes that have not been removed. If there are none, or no update has
+    /// arrived since startup, all other known peers are included, because the previously known
+    /// nodes may all have been replaced.
+    pub(super) fn candidate_members(&self, peers: &PeerClient) -> Vec<NodeId> {
         let state = self.state();
-        let mut storage: Vec<&NodeInfo> = state.nodes.values().filter(|n| n.roles.storage && !n.given_up && n.id != peers.me()).collect();
+        let mut storage: Vec<&NodeInfo> = state.nodes.values().filter(|n| n.roles.storage && !n.is_removed && n.id != peers.me()).collect();
         storage.sort_by_key(|n| n.state == NodeState::Gone);
-        let mut may: Vec<NodeId> = storage.iter().map(|n| n.id).collect();
-        let has_heard = self.leads() || self.published.fresh.lock().is_some();
-        if may.is_empty() || !has_heard {
-            let mut others = peers.known();
-            others.retain(|node| !may.contains(node) && !state.has_given_up(*node));
-            may.extend(others);
+        let mut candidates: Vec<NodeId> = storage.iter().map(|n| n.id).collect();
+        let has_update = self.is_leader() || self.published.confirmed_at.lock().is_some();
+        if candidates.is_empty() || !has_update {
+            let mut others = peers.known_nodes();
+            others.retain(|node| !candidates.contains(node) && !state.is_removed(*node));
+            candidates.extend(others);
         }
-        may
+        candidates
     }
 }
 
-/// Follows the group's state until the runtime ends, while this node does not lead.
-pub(crate) async fn follow(metadata: Arc<Metadata>, published: Arc<Published>, peers: Arc<Peers>) {
-    // Not everybody begins with the same one.
-    let mut turn = peers.me().0 as usize;
+/// Watches the metadata state until the runtime shuts down. The leader only polls occasionally.
+pub(crate) async fn run_watch(metadata: Arc<MetadataClient>, published: Arc<PublishedState>, peers: Arc<PeerClient>) {
+    // Start at a node-specific offset to spread the load.
+    let mut round = peers.me().0 as usize;
     loop {
-        let leads = metadata.leads();
-        if leads {
-            tokio::time::sleep(PATIENCE).await;
+        let is_leader = metadata.is_leader();
+        if is_leader {
+            tokio::time::sleep(LONG_POLL_TIMEOUT).await;
         }
-        let members = metadata.may_know(&peers);
+        let members = metadata.candidate_members(&peers);
         if members.is_empty() {
-            tokio::time::sleep(TRY_AGAIN).await;
+            tokio::time::sleep(RETRY_DELAY).await;
             continue;
         }
-        let member = members[turn % members.len()];
-        if leads {
-            // Another one each time: some may be in the same position.
-            turn = turn.wrapping_add(1);
-            if let Some(shown) = recover::shown_by(&peers, member, published.next()).await {
-                published.publish(Arc::new(shown.state.taken_up()), shown.next);
+        let member = members[round % members.len()];
+        if is_leader {
+            // Rotate through the peers, since some of them may have been removed as well.
+            round = round.wrapping_add(1);
+            if let Some(snapshot) = recover::fetch_snapshot(&peers, member, published.next_index()).await {
+                published.publish(Arc::new(snapshot.state.after_load()), snapshot.next_index);
             }
             continue;
         }
-        let path = format!("/peer/v1/metadata/after/{}?commands", published.next());
-        let asked = tokio::time::timeout(PATIENCE * 2, peers.call(member, Lane::Asks, &path, "")).await;
-        let news = match asked {
-            // It may be the whole state.
-            Ok(Ok(answer)) => blocking(move || Ok(serde_json::from_slice::<News>(&answer))).await,
+        let path = format!("/peer/v1/metadata/after/{}?commands", published.next_index());
+        let response = tokio::time::timeout(LONG_POLL_TIMEOUT * 2, peers.call(member, ConnectionClass::Requests, &path, "")).await;
+        let delta = match response {
+            // The response may contain the entire state, so decode it on a blocking thread.
+            Ok(Ok(body)) => run_blocking(move || Ok(serde_json::from_slice::<MetadataDelta>(&body))).await,
             Ok(Err(error)) => Err(error),
-            Err(_) => Err(Error::PeerFailed { node: member.to_string(), why: "no answer in time".to_owned() }),
+            Err(_) => Err(Error::PeerFailed { node: member.to_string(), reason: "request timed out".to_owned() }),
         };
-        match news {
-            Ok(Ok(news)) => published.hear(news),
+        match delta {
+            Ok(Ok(delta)) => published.apply_delta(delta),
             failed => {
                 if let Ok(Err(error)) = failed {
-                    tracing::warn!(%member, %error, "a storage node told something of the metadata that this program does not understand");
+                    tracing::warn!(%member, %error, "failed to decode metadata delta from storage node");
                 }
-                turn = turn.wrapping_add(1);
-                if turn.is_multiple_of(members.len()) {
-                    tokio::time::sleep(TRY_AGAIN).await;
+                round = round.wrapping_add(1);
+                if round.is_multiple_of(members.len()) {
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
             }
         }
@@ -108,65 +115,65 @@ mod tests {
     use tokio::runtime::Handle;
 
     use super::*;
-    use crate::metadata::State;
+    use crate::metadata::ClusterState;
     use crate::metadata::command::Command;
-    use crate::metadata::news::Listener;
+    use crate::metadata::news::DeltaFormat;
     use crate::peer::PeerSecurity;
     use crate::peer::client::Runtimes;
     use crate::shard_map::ShardMap;
 
-    /// A node that follows, and what it shows was the newest so long ago.
-    fn follower(age: Duration) -> (Arc<Published>, Arc<Metadata>) {
-        let published = Arc::new(Published::default());
+    /// Creates a watcher whose state was last confirmed `age` ago.
+    fn new_watcher(age: Duration) -> (Arc<PublishedState>, Arc<MetadataClient>) {
+        let published = Arc::new(PublishedState::default());
         published.publish(Arc::default(), 1);
-        *published.fresh.lock() = Instant::now().checked_sub(age);
-        (published.clone(), Metadata::new(None, None, Handle::current(), published))
+        *published.confirmed_at.lock() = Instant::now().checked_sub(age);
+        (published.clone(), MetadataClient::new(None, None, Handle::current(), published))
     }
 
-    async fn ask(tells: &Metadata, after: u64, listener: Listener) -> crate::Result<News> {
-        let text = tells.news_for_peer(after, listener).await?.concat();
-        Ok(serde_json::from_slice(&text).expect("it is understood"))
+    async fn fetch_delta(source: &MetadataClient, after: u64, format: DeltaFormat) -> crate::Result<MetadataDelta> {
+        let text = source.handle_watch(after, format).await?.concat();
+        Ok(serde_json::from_slice(&text).expect("the delta decodes"))
     }
 
     #[tokio::test]
-    async fn nodes_that_hear_only_of_each_other_do_not_take_their_news_for_fresh() {
-        let age = TOO_OLD / 2;
-        let circle = [age, age, age].map(follower);
-        for turn in 0..9 {
-            let ((hears, _), (_, tells)) = (&circle[turn % 3], &circle[(turn + 1) % 3]);
-            hears.hear(ask(tells, 0, Listener::Current).await.expect("it is not too old yet"));
-            assert!(hears.fresh.lock().is_some_and(|fresh| fresh.elapsed() >= age), "turn {turn}");
+    async fn watch_cycle_does_not_refresh_state_age() {
+        let age = MAX_STATE_AGE / 2;
+        let ring = [age, age, age].map(new_watcher);
+        for round in 0..9 {
+            let ((watcher, _), (_, source)) = (&ring[round % 3], &ring[(round + 1) % 3]);
+            watcher.apply_delta(fetch_delta(source, 0, DeltaFormat::Commands).await.expect("the state is not too old yet"));
+            assert!(watcher.confirmed_at.lock().is_some_and(|confirmed_at| confirmed_at.elapsed() >= age), "round {round}");
         }
-        let (_, tells) = follower(TOO_OLD);
-        assert!(ask(&tells, 0, Listener::Current).await.is_err(), "it would go round for ever");
+        let (_, source) = new_watcher(MAX_STATE_AGE);
+        assert!(fetch_delta(&source, 0, DeltaFormat::Commands).await.is_err(), "stale state must not circulate forever");
     }
 
-    /// The storage nodes that it knows from before it was stopped were all replaced meanwhile.
+    /// All storage nodes that the node knew before it stopped have been replaced.
     #[tokio::test]
-    async fn a_node_that_has_heard_nothing_since_its_start_asks_everybody_whom_it_has_met() {
-        let (published, metadata) = follower(Duration::ZERO);
-        let peers = Peers::new(NodeId(1), PeerSecurity::default(), Runtimes::here());
-        let before = NodeInfo { rpc: "n7:2559".to_owned(), ..NodeInfo::numbered(7) };
-        peers.found_at(before.id, &before.rpc);
-        peers.found_at(NodeId(3), "n3:2559");
-        let mut state = State::default();
+    async fn node_without_updates_since_startup_tries_all_known_peers() {
+        let (published, metadata) = new_watcher(Duration::ZERO);
+        let peers = PeerClient::new(NodeId(1), PeerSecurity::default(), Runtimes::current());
+        let before = NodeInfo { rpc: "n7:2559".to_owned(), ..NodeInfo::for_test(7) };
+        peers.set_address(before.id, &before.rpc);
+        peers.set_address(NodeId(3), "n3:2559");
+        let mut state = ClusterState::default();
         state.apply(&Command::Register(before));
         published.publish(Arc::new(state), 2);
-        assert_eq!(metadata.may_know(&peers), [NodeId(7)]);
-        *published.fresh.lock() = None;
-        assert_eq!(metadata.may_know(&peers), [NodeId(7), NodeId(3)]);
+        assert_eq!(metadata.candidate_members(&peers), [NodeId(7)]);
+        *published.confirmed_at.lock() = None;
+        assert_eq!(metadata.candidate_members(&peers), [NodeId(7), NodeId(3)]);
     }
 
-    /// Something that may be decided, often about what is there already.
-    fn any_command(rng: &mut StdRng) -> Command {
-        let name = |rng: &mut StdRng, what: &str| -> Arc<str> { format!("{what}{}", rng.random_range(0..4)).into() };
+    /// Returns a random command, often on objects that already exist.
+    fn random_command(rng: &mut StdRng) -> Command {
+        let name = |rng: &mut StdRng, prefix: &str| -> Arc<str> { format!("{prefix}{}", rng.random_range(0..4)).into() };
         let database = name(rng, "d");
         match rng.random_range(0..8) {
             0 => Command::CreateDatabase { name: database, routing_tag: None, retention_ns: None },
-            1 => Command::DropDatabase { name: database, asked: rng.random() },
-            2 => Command::DropTable { database, table: name(rng, "t"), asked: rng.random() },
+            1 => Command::DropDatabase { name: database, request_id: rng.random() },
+            2 => Command::DropTable { database, table: name(rng, "t"), request_id: rng.random() },
             3 => Command::SetRetention { database, retention_ns: Some(rng.random_range(1..9)) },
-            4 => Command::Found { cluster: 7, shards: ShardMap::even(3), replication: 1, nodes: Vec::new() },
+            4 => Command::Bootstrap { cluster: 7, shards: ShardMap::even(3), replication: 1, nodes: Vec::new() },
             _ => {
                 let types = [None, Some(ColumnType::F64), Some(ColumnType::I64)];
                 let columns = (0..3).map(|_| NewColumn { name: name(rng, "c"), field: types[rng.random_range(0..3)] }).collect();
@@ -175,42 +182,45 @@ mod tests {
         }
     }
 
-    /// One follower hears of a member, another of the first; a third has an older program.
+    /// The first watcher follows a member, the second follows the first, and a third runs an older
+    /// version.
     #[tokio::test]
-    async fn what_was_decided_leads_followers_to_the_same_state_as_the_whole_of_it() {
+    async fn deltas_and_snapshots_produce_the_same_state() {
         for seed in 0..20 {
             let mut rng = StdRng::seed_from_u64(seed);
-            let [(member, tells), (first, tells_on), (second, _), (older, _)] = [Duration::ZERO; 4].map(follower);
-            let mut state = State::default();
+            let [(member, source), (first, relay), (second, _), (older, _)] = [Duration::ZERO; 4].map(new_watcher);
+            let mut state = ClusterState::default();
             for index in 1..200 {
-                // Some entries decide nothing.
-                let commands: Vec<Command> = (0..rng.random_range(0..3)).map(|_| any_command(&mut rng)).collect();
+                // Some entries contain no commands.
+                let commands: Vec<Command> = (0..rng.random_range(0..3)).map(|_| random_command(&mut rng)).collect();
                 commands.iter().for_each(|command| drop(state.apply(command)));
                 member.publish_entry(Arc::new(state.clone()), index, &commands);
-                for (hears, tells, listener) in
-                    [(&first, &tells, Listener::Current), (&second, &tells_on, Listener::Current), (&older, &tells, Listener::Older)]
-                {
-                    if hears.next() == tells.published.next() || rng.random_bool(0.7) {
+                for (watcher, source, format) in [
+                    (&first, &source, DeltaFormat::Commands),
+                    (&second, &relay, DeltaFormat::Commands),
+                    (&older, &source, DeltaFormat::SnapshotOnly),
+                ] {
+                    if watcher.next_index() == source.published.next_index() || rng.random_bool(0.7) {
                         continue;
                     }
-                    let news = ask(tells, hears.next(), listener).await.unwrap();
-                    assert_eq!(news.shown.is_some(), listener == Listener::Older, "seed {seed}");
-                    hears.hear(news);
-                    assert_eq!(hears.next(), tells.published.next());
-                    assert_eq!(**hears.state.load(), **tells.state(), "seed {seed}, entry {index}");
+                    let delta = fetch_delta(source, watcher.next_index(), format).await.unwrap();
+                    assert_eq!(delta.snapshot.is_some(), format == DeltaFormat::SnapshotOnly, "seed {seed}");
+                    watcher.apply_delta(delta);
+                    assert_eq!(watcher.next_index(), source.published.next_index());
+                    assert_eq!(**watcher.state.load(), **source.state(), "seed {seed}, entry {index}");
                 }
             }
         }
     }
 
     #[tokio::test]
-    async fn a_follower_that_lacks_more_than_is_at_hand_gets_the_whole_state() {
-        let [(member, tells), (hears, _)] = [Duration::ZERO; 2].map(follower);
-        let mut state = State::default();
+    async fn watcher_behind_the_command_cache_gets_a_snapshot() {
+        let [(member, source), (watcher, _)] = [Duration::ZERO; 2].map(new_watcher);
+        let mut state = ClusterState::default();
         state.apply(&Command::CreateDatabase { name: "d".into(), routing_tag: None, retention_ns: None });
         member.publish_entry(Arc::new(state.clone()), 1, &[]);
         let mut index = 2;
-        while member.decided_from(2).is_some() {
+        while member.commands_since(2).is_some() {
             let columns = (0..400).map(|i| NewColumn { name: format!("{i:0250}").into(), field: None }).collect();
             let tables = vec![(format!("t{index}").into(), columns)];
             let command = Command::AddColumns { database: "d".into(), tables, all_or_none: true };
@@ -218,17 +228,17 @@ mod tests {
             member.publish_entry(Arc::new(state.clone()), index, &[command]);
             index += 1;
         }
-        // All that may have taken long.
-        let refresh = || *member.fresh.lock() = Some(Instant::now());
+        // The loop above may have taken long enough for the state to become stale.
+        let refresh = || *member.confirmed_at.lock() = Some(Instant::now());
         refresh();
-        let news = ask(&tells, hears.next(), Listener::Current).await.unwrap();
-        assert!(news.shown.is_some() && news.decided.is_none());
-        hears.hear(news);
-        assert_eq!((hears.next(), &**hears.state.load()), (index, &state));
-        // What comes next is told by itself again, by this one too.
+        let delta = fetch_delta(&source, watcher.next_index(), DeltaFormat::Commands).await.unwrap();
+        assert!(delta.snapshot.is_some() && delta.committed.is_none());
+        watcher.apply_delta(delta);
+        assert_eq!((watcher.next_index(), &**watcher.state.load()), (index, &state));
+        // Later changes are sent as deltas again, including by the watcher.
         member.publish_entry(Arc::new(state), index, &[]);
         refresh();
-        assert!(ask(&tells, index, Listener::Current).await.unwrap().shown.is_none());
-        assert!(hears.decided_from(index).is_some() && hears.decided_from(index - 1).is_none());
+        assert!(fetch_delta(&source, index, DeltaFormat::Commands).await.unwrap().snapshot.is_none());
+        assert!(watcher.commands_since(index).is_some() && watcher.commands_since(index - 1).is_none());
     }
 }

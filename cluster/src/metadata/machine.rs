@@ -1,9 +1,10 @@
-//! The metadata group's state machine: committed commands change the state in memory, readers see the new one at once.
+//! The state machine of the metadata group. Committed commands update the in-memory state, which is
+//! published to readers immediately.
 //!
-//! The state is saved whole from time to time (`meta/snapshot`), so that the group's log stays short:
+//! The full state is saved periodically to `meta/snapshot`, so that the log stays short:
 //!
 //! ```text
-//! payload of meta/snapshot = JSON {"applied": [term, index], "membership": text, "state": …}
+//! payload of meta/snapshot = JSON {"applied": [term, index], "membership": string, "state": …}
 //! ```
 
 use std::io;
@@ -20,235 +21,247 @@ use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use storage::disk::Disk;
+use storage::disk::FileSystem;
 use storage::wal;
 use tokio::sync::watch;
 
 use super::command::Command;
-use super::news::{Decisions, News, Recent};
-use super::state::State;
+use super::news::{CommandCache, CommittedEntries, MetadataDelta};
+use super::state::ClusterState;
 use crate::Result;
-use crate::directory::blocking::{beside, blocking};
-use crate::directory::state_file::{self, StateFile};
-use crate::group::{Answer, Content, LogId, Snapshot, SnapshotMeta, StoredMembership, Types, log_id};
+use crate::directory::blocking::{run_blocking, run_blocking_in_place};
+use crate::directory::state_file::{self, StateFileKind};
+use crate::group::{ApplyResponse, LogId, ProposalContent, Snapshot, SnapshotMeta, StoredMembership, TypeConfig, log_id};
 use crate::log_store::log_record::{MEMBERSHIP, NORMAL, decode_membership, encode_membership};
 
-/// What the group's readers see: the newest state, and how far it has come.
+/// The latest cluster state and its log position, as seen by readers.
 #[derive(Default)]
-pub(crate) struct Published {
-    pub(crate) state: ArcSwap<State>,
-    /// One above the last entry applied.
-    pub(crate) next: watch::Sender<u64>,
-    /// One above the last entry that the saved state covers.
-    pub(crate) saved: AtomicU64,
-    /// When what is shown was the newest that the group's leader knew; `None`: never.
-    pub(crate) fresh: Mutex<Option<Instant>>,
-    /// What has led to the state that is shown; changes with `next`.
-    recent: Mutex<Recent>,
+pub(crate) struct PublishedState {
+    pub(crate) state: ArcSwap<ClusterState>,
+    /// The index after the last applied entry.
+    pub(crate) next_index: watch::Sender<u64>,
+    /// The index after the last entry covered by the saved snapshot.
+    pub(crate) saved_next_index: AtomicU64,
+    /// The last time at which the published state was known to match the leader's; `None` if never.
+    pub(crate) confirmed_at: Mutex<Option<Instant>>,
+    /// The recent commands that produced the published state. Updated together with `next_index`.
+    command_cache: Mutex<CommandCache>,
 }
 
-impl Published {
-    /// Shows a state that is newer than the one shown; an older one changes nothing.
-    pub(crate) fn publish(&self, state: Arc<State>, next: u64) {
-        self.next.send_if_modified(|shown| {
-            let newer = next > *shown;
-            if newer {
-                self.recent.lock().begin_at(next);
+impl PublishedState {
+    /// Publishes `state` if it is newer than the current one.
+    pub(crate) fn publish(&self, state: Arc<ClusterState>, next_index: u64) {
+        self.next_index.send_if_modified(|current| {
+            let is_newer = next_index > *current;
+            if is_newer {
+                self.command_cache.lock().reset_to(next_index);
                 self.state.store(state);
-                *shown = next;
+                *current = next_index;
             }
-            newer
+            is_newer
         });
     }
 
-    /// Shows the state that the commands of one entry have led to, if that is newer.
-    pub(crate) fn publish_entry(&self, state: Arc<State>, index: u64, commands: &[Command]) {
-        self.next.send_if_modified(|shown| {
-            let newer = index >= *shown;
-            if newer {
-                let mut recent = self.recent.lock();
-                if index > *shown {
-                    recent.begin_at(index);
+    /// Publishes the state that results from the entry at `index`, if it is newer than the current
+    /// one.
+    pub(crate) fn publish_entry(&self, state: Arc<ClusterState>, index: u64, commands: &[Command]) {
+        self.next_index.send_if_modified(|current| {
+            let is_newer = index >= *current;
+            if is_newer {
+                let mut command_cache = self.command_cache.lock();
+                if index > *current {
+                    command_cache.reset_to(index);
                 }
-                recent.push(index, commands.into());
+                command_cache.push(index, commands.into());
                 self.state.store(state);
-                *shown = index + 1;
+                *current = index + 1;
             }
-            newer
+            is_newer
         });
     }
 
-    /// Takes what another node tells. What was old there is as old here.
-    pub(crate) fn hear(&self, news: News) {
-        if let Some(shown) = news.shown {
-            self.publish(Arc::new(shown.state.taken_up()), shown.next);
+    /// Applies a delta received from another node. The local state inherits the delta's age.
+    pub(crate) fn apply_delta(&self, delta: MetadataDelta) {
+        if let Some(snapshot) = delta.snapshot {
+            self.publish(Arc::new(snapshot.state.after_load()), snapshot.next_index);
         }
-        if let Some(decided) = news.decided {
-            self.follow(decided);
+        if let Some(committed) = delta.committed {
+            self.apply_committed(committed);
         }
-        *self.fresh.lock() = Instant::now().checked_sub(Duration::from_millis(news.age_ms));
+        *self.confirmed_at.lock() = Instant::now().checked_sub(Duration::from_millis(delta.age_ms));
     }
 
-    /// Does what was decided, as the group's members did.
-    fn follow(&self, decided: Decisions) {
-        self.next.send_if_modified(|shown| {
-            // This node may have heard more meanwhile, never less.
-            let newer = decided.next > *shown && decided.since <= *shown;
-            if newer {
-                let mut state = State::clone(&self.state.load());
-                let mut recent = self.recent.lock();
-                for (index, commands) in decided.entries.into_iter().filter(|(index, _)| *index >= *shown) {
+    /// Applies committed commands in the same way as the group's members did.
+    fn apply_committed(&self, committed: CommittedEntries) {
+        self.next_index.send_if_modified(|current| {
+            // The local state may have advanced since the request was sent, but never regresses.
+            let is_newer = committed.next_index > *current && committed.first_index <= *current;
+            if is_newer {
+                let mut state = ClusterState::clone(&self.state.load());
+                let mut command_cache = self.command_cache.lock();
+                for (index, commands) in committed.entries.into_iter().filter(|(index, _)| *index >= *current) {
                     commands.iter().for_each(|command| drop(state.apply(command)));
-                    recent.push(index, commands);
+                    command_cache.push(index, commands);
                 }
                 self.state.store(Arc::new(state));
-                *shown = decided.next;
+                *current = committed.next_index;
             }
-            newer
+            is_newer
         });
     }
 
-    /// What was decided by an entry and later ones, if all of it is at hand.
-    pub(crate) fn decided_from(&self, first: u64) -> Option<Decisions> {
-        // Under the lock of `next`, so that the two belong together.
-        let next = self.next.borrow();
-        self.recent.lock().at_hand(first).map(|entries| Decisions { since: first, next: *next, entries })
+    /// Returns the commands of all entries from `first` on, if they are all cached.
+    pub(crate) fn commands_since(&self, first: u64) -> Option<CommittedEntries> {
+        // Hold the lock of `next_index`, so that the index and the entries are consistent.
+        let next_index = self.next_index.borrow();
+        self.command_cache.lock().entries_since(first).map(|entries| CommittedEntries {
+            first_index: first,
+            next_index: *next_index,
+            entries,
+        })
     }
 
-    /// One above the last entry that is shown.
-    pub(crate) fn next(&self) -> u64 {
-        *self.next.borrow()
+    /// Returns the index after the last published entry.
+    pub(crate) fn next_index(&self) -> u64 {
+        *self.next_index.borrow()
     }
 }
 
-/// A state and one above the last entry that it covers, as a node that follows the group gets them.
+/// A full copy of the cluster state with the index after the last entry that it covers, as sent to
+/// watchers.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Shown {
-    pub(crate) next: u64,
-    pub(crate) state: State,
+pub(crate) struct MetadataSnapshot {
+    pub(crate) next_index: u64,
+    pub(crate) state: ClusterState,
 }
 
-/// What a stopped node's folder says.
-pub(crate) struct LeftBehind {
-    pub(crate) state: State,
-    /// The newest membership.
+/// The metadata found in the data directory of a stopped node.
+pub(crate) struct OfflineMetadata {
+    pub(crate) state: ClusterState,
+    /// The latest membership.
     pub(crate) membership: StoredMembership,
-    /// One above the last entry.
-    pub(crate) next: u64,
+    /// The index after the last entry.
+    pub(crate) next_index: u64,
 }
 
-/// Applies commands in the log's order.
-pub(crate) struct MetadataMachine {
-    disk: Arc<dyn Disk>,
+/// Applies metadata commands in log order.
+pub(crate) struct MetadataStateMachine {
+    fs: Arc<dyn FileSystem>,
     path: PathBuf,
-    state: State,
+    state: ClusterState,
     applied: Option<LogId>,
     membership: StoredMembership,
-    saved: Option<SnapshotMeta>,
-    published: Arc<Published>,
+    snapshot_meta: Option<SnapshotMeta>,
+    published: Arc<PublishedState>,
 }
 
 #[derive(Serialize, Deserialize)]
-struct SavedText {
+struct SnapshotJson {
     applied: Option<(Term, LogIndex)>,
     membership: String,
-    state: State,
+    state: ClusterState,
 }
 
-impl MetadataMachine {
-    /// Reads the saved state, if there is one; the log is replayed over it.
-    pub(crate) fn open(disk: Arc<dyn Disk>, path: PathBuf) -> Result<(MetadataMachine, Arc<Published>)> {
-        let published = Arc::new(Published::default());
-        let mut machine = MetadataMachine {
-            disk,
+impl MetadataStateMachine {
+    /// Loads the saved snapshot, if there is one. Raft then replays the log on top of it.
+    pub(crate) fn open(fs: Arc<dyn FileSystem>, path: PathBuf) -> Result<(MetadataStateMachine, Arc<PublishedState>)> {
+        let published = Arc::new(PublishedState::default());
+        let mut machine = MetadataStateMachine {
+            fs,
             path,
-            state: State::default(),
+            state: ClusterState::default(),
             applied: None,
             membership: StoredMembership::default(),
-            saved: None,
+            snapshot_meta: None,
             published: published.clone(),
         };
-        if let Some(payload) = state_file::load_to_go_on(&*machine.disk, &machine.path, StateFile::Metadata)? {
-            machine.restore(&payload).map_err(|e| storage::Error::Corrupt { path: machine.path.clone(), at: 0, what: e.to_string() })?;
+        if let Some(payload) = state_file::load_and_sync(&*machine.fs, &machine.path, StateFileKind::Metadata)? {
+            machine.restore(&payload).map_err(|e| storage::Error::Corrupt {
+                path: machine.path.clone(),
+                offset: 0,
+                reason: e.to_string(),
+            })?;
         }
         Ok((machine, published))
     }
 
-    /// The state as a stopped node left it in its folder: what was saved, and what the log holds beyond that, whether it
-    /// was agreed on or not. Changes nothing.
-    pub(crate) fn left_behind(disk: &Arc<dyn Disk>, dir: &Path) -> Result<LeftBehind> {
-        let (mut machine, _) = MetadataMachine::open(disk.clone(), dir.join("snapshot"))?;
-        let log = wal::survey(&**disk, &dir.join("wal"))?;
-        let saved = machine.next();
-        let mut next = saved;
-        for record in log.records(&**disk)?.iter().filter(|record| record.index.0 >= saved) {
-            let unreadable = |what: String| storage::Error::Corrupt { path: dir.join("wal"), at: 0, what };
-            let undone = |source| storage::Error::BadEntry { index: record.index.0, source };
+    /// Reads the state from a stopped node's directory: the snapshot plus all later log entries,
+    /// whether or not they were committed. Modifies nothing.
+    pub(crate) fn read_offline(fs: &Arc<dyn FileSystem>, dir: &Path) -> Result<OfflineMetadata> {
+        let (mut machine, _) = MetadataStateMachine::open(fs.clone(), dir.join("snapshot"))?;
+        let log = wal::inspect(&**fs, &dir.join("wal"))?;
+        let saved = machine.next_index();
+        let mut next_index = saved;
+        for record in log.records(&**fs)?.iter().filter(|record| record.index.0 >= saved) {
+            let corrupt = |message: String| storage::Error::Corrupt { path: dir.join("wal"), offset: 0, reason: message };
+            let bad_entry = |source| storage::Error::InvalidEntry { index: record.index.0, source };
             match record.kind {
-                NORMAL => Command::decode(&record.payload).map_err(undone)?.iter().for_each(|command| drop(machine.state.apply(command))),
-                MEMBERSHIP => machine.membership = decode_membership(&record.payload).map_err(|e| unreadable(e.to_string()))?,
+                NORMAL => {
+                    Command::decode(&record.payload).map_err(bad_entry)?.iter().for_each(|command| drop(machine.state.apply(command)))
+                }
+                MEMBERSHIP => machine.membership = decode_membership(&record.payload).map_err(|e| corrupt(e.to_string()))?,
                 _ => {}
             }
-            next = record.index.0 + 1;
+            next_index = record.index.0 + 1;
         }
-        Ok(LeftBehind { state: machine.state, membership: machine.membership, next })
+        Ok(OfflineMetadata { state: machine.state, membership: machine.membership, next_index })
     }
 
     fn restore(&mut self, payload: &[u8]) -> io::Result<()> {
-        let text: SavedText = serde_json::from_slice(payload).map_err(io::Error::other)?;
-        self.membership = decode_membership(text.membership.as_bytes())?;
-        self.applied = text.applied.map(|(term, index)| log_id(term, index));
-        self.state = text.state.taken_up();
-        self.saved = Some(self.meta());
+        let json: SnapshotJson = serde_json::from_slice(payload).map_err(io::Error::other)?;
+        self.membership = decode_membership(json.membership.as_bytes())?;
+        self.applied = json.applied.map(|(term, index)| log_id(term, index));
+        self.state = json.state.after_load();
+        self.snapshot_meta = Some(self.meta());
         self.publish();
-        self.published.saved.store(self.next(), Ordering::Release);
+        self.published.saved_next_index.store(self.next_index(), Ordering::Release);
         Ok(())
     }
 
-    /// An error where what was saved does not reach the last entry that the log has let go of.
-    pub(crate) fn refuse_gap(&self, purged: Option<u64>) -> Result<()> {
-        let Some(purged) = purged.filter(|purged| self.next() <= *purged) else { return Ok(()) };
-        let what = format!(
-            "it is missing or too old: the log begins after entry {purged}, and nothing else has the databases and tables of before"
+    /// Fails if the snapshot does not cover the last purged log entry.
+    pub(crate) fn ensure_no_gap(&self, purged: Option<u64>) -> Result<()> {
+        let Some(purged) = purged.filter(|purged| self.next_index() <= *purged) else { return Ok(()) };
+        let message = format!(
+            "the metadata snapshot is missing or too old: the log starts after entry {purged}, and there is no other record of the earlier databases and tables"
         );
-        Err(storage::Error::Corrupt { path: self.path.clone(), at: 0, what }.into())
+        Err(storage::Error::Corrupt { path: self.path.clone(), offset: 0, reason: message }.into())
     }
 
-    fn next(&self) -> u64 {
+    fn next_index(&self) -> u64 {
         self.applied.as_ref().map_or(0, |id| id.index + 1)
     }
 
     fn publish(&self) {
-        self.published.publish(Arc::new(self.state.clone()), self.next());
+        self.published.publish(Arc::new(self.state.clone()), self.next_index());
     }
 
     fn meta(&self) -> SnapshotMeta {
         SnapshotMeta { last_log_id: self.applied, last_membership: self.membership.clone() }
     }
 
-    /// A state as it is saved and sent.
-    pub(crate) fn encode(state: State, meta: &SnapshotMeta) -> Vec<u8> {
+    /// Encodes a snapshot for storage or transfer.
+    pub(crate) fn encode(state: ClusterState, meta: &SnapshotMeta) -> Vec<u8> {
         let membership = encode_membership(meta.last_membership.log_id().as_ref(), meta.last_membership.membership());
-        let text = SavedText {
+        let json = SnapshotJson {
             applied: meta.last_log_id.as_ref().map(|id| (Term(id.leader_id.term), LogIndex(id.index))),
-            membership: String::from_utf8(membership).expect("a number below 128, then JSON"),
+            membership: String::from_utf8(membership).expect("an ASCII format byte followed by JSON is valid UTF-8"),
             state,
         };
-        serde_json::to_vec(&text).expect("writing to memory")
+        serde_json::to_vec(&json).expect("serializing to memory cannot fail")
     }
 
     async fn save(&mut self, payload: Vec<u8>) -> Result<()> {
-        let (disk, path) = (self.disk.clone(), self.path.clone());
-        blocking(move || state_file::save(&*disk, &path, StateFile::Metadata, &payload)).await?;
-        self.saved = Some(self.meta());
-        self.published.saved.store(self.next(), Ordering::Release);
+        let (fs, path) = (self.fs.clone(), self.path.clone());
+        run_blocking(move || state_file::save(&*fs, &path, StateFileKind::Metadata, &payload)).await?;
+        self.snapshot_meta = Some(self.meta());
+        self.published.saved_next_index.store(self.next_index(), Ordering::Release);
         Ok(())
     }
 }
 
-impl RaftStateMachine<Types> for MetadataMachine {
+impl RaftStateMachine<TypeConfig> for MetadataStateMachine {
     type SnapshotData = Bytes;
-    type SnapshotBuilder = SavedState;
+    type SnapshotBuilder = MetadataSnapshotBuilder;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
         Ok((self.applied, self.membership.clone()))
@@ -256,71 +269,73 @@ impl RaftStateMachine<Types> for MetadataMachine {
 
     async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
     where
-        S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + OptionalSend,
+        S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
     {
         while let Some((entry, responder)) = entries.try_next().await? {
-            let mut decided: &[Command] = &[];
-            let answer = match &entry.payload {
+            let mut committed: &[Command] = &[];
+            let response = match &entry.payload {
                 EntryPayload::Normal(proposal) => match proposal.content() {
-                    Content::Metadata(commands) => {
-                        decided = commands;
-                        Answer::Metadata(commands.iter().map(|c| self.state.apply(c)).collect())
+                    ProposalContent::Metadata(commands) => {
+                        committed = commands;
+                        ApplyResponse::Metadata(commands.iter().map(|c| self.state.apply(c)).collect())
                     }
-                    Content::Shard(_) => return Err(io::Error::other("an entry of a shard in the metadata group's log")),
+                    ProposalContent::Shard(_) => return Err(io::Error::other("unexpected shard entry in the metadata log")),
                 },
-                EntryPayload::Blank => Answer::Other,
+                EntryPayload::Blank => ApplyResponse::Empty,
                 EntryPayload::Membership(membership) => {
                     self.membership = StoredMembership::new(Some(entry.log_id), membership.clone());
-                    Answer::Other
+                    ApplyResponse::Empty
                 }
             };
             self.applied = Some(entry.log_id);
-            // Before the answer: who has it must find what was decided.
-            self.published.publish_entry(Arc::new(self.state.clone()), entry.log_id.index, decided);
+            // Publish before responding, so that the proposer sees its own change.
+            self.published.publish_entry(Arc::new(self.state.clone()), entry.log_id.index, committed);
             if let Some(responder) = responder {
-                responder.send(answer);
+                responder.send(response);
             }
         }
         Ok(())
     }
 
-    /// Saves the state. Where there is no room the log stays longer instead: it is tried again later.
-    async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<SavedState> {
-        // However large it is, the thread's other groups have heartbeats to send.
-        let payload = beside(|| MetadataMachine::encode(self.state.clone(), &self.meta()));
+    /// Saves a snapshot. If that fails, for example on a full disk, the log is retained and the
+    /// save is retried later.
+    async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<MetadataSnapshotBuilder> {
+        // Encoding a large state must not block the heartbeats of other groups on this thread.
+        let payload = run_blocking_in_place(|| MetadataStateMachine::encode(self.state.clone(), &self.meta()));
         if let Err(error) = self.save(payload.clone()).await {
-            tracing::warn!(%error, path = %self.path.display(), "could not save the metadata; its log stays longer");
+            tracing::warn!(%error, path = %self.path.display(), "failed to save metadata snapshot; retaining the log");
             if !force {
                 return None;
             }
         }
-        Some(SavedState { meta: self.meta(), payload: payload.into() })
+        Some(MetadataSnapshotBuilder { meta: self.meta(), payload: payload.into() })
     }
 
-    async fn get_snapshot_builder(&mut self) -> SavedState {
-        self.try_create_snapshot_builder(true).await.expect("it is forced")
+    async fn get_snapshot_builder(&mut self) -> MetadataSnapshotBuilder {
+        self.try_create_snapshot_builder(true).await.expect("a forced snapshot always has a builder")
     }
 
     async fn install_snapshot(&mut self, _meta: &SnapshotMeta, snapshot: Bytes) -> io::Result<()> {
-        beside(|| self.restore(&snapshot))?;
+        run_blocking_in_place(|| self.restore(&snapshot))?;
         self.save(snapshot.to_vec()).await.map_err(io::Error::other)
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
-        let Some(meta) = self.saved.clone() else { return Ok(None) };
-        let payload = beside(|| state_file::load(&*self.disk, &self.path, StateFile::Metadata)).map_err(io::Error::other)?;
-        let payload = payload.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "the saved metadata is gone"))?;
+        let Some(meta) = self.snapshot_meta.clone() else { return Ok(None) };
+        let payload =
+            run_blocking_in_place(|| state_file::load(&*self.fs, &self.path, StateFileKind::Metadata)).map_err(io::Error::other)?;
+        let payload = payload.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "the metadata snapshot is missing"))?;
         Ok(Some(Snapshot { meta, snapshot: payload.into() }))
     }
 }
 
-/// A saved state on its way to openraft.
-pub(crate) struct SavedState {
+/// A snapshot builder that returns an already encoded snapshot.
+pub(crate) struct MetadataSnapshotBuilder {
     meta: SnapshotMeta,
     payload: Bytes,
 }
 
-impl RaftSnapshotBuilder<Types> for SavedState {
+impl RaftSnapshotBuilder<TypeConfig> for MetadataSnapshotBuilder {
     type SnapshotData = Bytes;
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {

@@ -1,11 +1,14 @@
-//! The group that agrees on databases, tables, columns, nodes, access tokens, the shard map and where replicas are.
+//! The metadata group, which replicates databases, tables, columns, nodes, access tokens, the shard
+//! map and replica placement.
 //!
-//! Commands that arrive together are one entry of its log: a fleet that starts writing asks for the same columns a
-//! thousand times at once. Deciding is idempotent, so a command whose outcome is unknown is asked again. Rows are no
-//! business of this group: a dropped table's rows go with an entry in every shard's log.
+//! Concurrent commands are batched into one log entry, because a fleet that starts writing requests
+//! the same columns thousands of times at once. Commands are idempotent, so one with an unknown
+//! outcome is simply retried. This group does not handle rows: those of a dropped table are removed
+//! by an entry in every shard's log.
 //!
-//! Any node may ask: one that does not lead the group hands its commands on to the one that does, and answers once its
-//! own state shows what was decided. A node that is no member follows the group's state (`follow.rs`, `news.rs`).
+//! Any node may propose. A node that is not the leader forwards its commands, and returns once its
+//! local state reflects them. Non-members watch the group's state (`metadata::watch`,
+//! `metadata::delta`).
 
 pub(crate) mod command;
 pub(crate) mod follow;
@@ -35,480 +38,503 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use self::command::{Command, Decided, ENTRY_NAME_BYTES, bytes_of, cut};
-pub(crate) use self::machine::{MetadataMachine, Published, Shown};
-pub use self::recover::{RecoveredMetadata, recover_stopped};
-use self::refresh::Refreshes;
-pub(crate) use self::state::{Placement, Splitting, State, missing};
-use crate::group::leadership::Leadership;
-use crate::group::{self, Answer, METADATA, Proposal, Types};
-use crate::log_store::Log;
+use self::command::{Command, CommandResult, MAX_ENTRY_NAME_BYTES, estimated_size, split_columns};
+pub(crate) use self::machine::{MetadataSnapshot, MetadataStateMachine, PublishedState};
+pub use self::recover::{RecoveredMetadata, recover_metadata_offline};
+use self::refresh::ReadBarrier;
+pub(crate) use self::state::{ClusterState, PendingSplit, Placement, missing_columns};
+use crate::group::leadership::LeadershipChecker;
+use crate::group::{self, ApplyResponse, METADATA_GROUP_NAME, Proposal, TypeConfig};
+use crate::log_store::RaftLog;
 use crate::nodes::{NodeInfo, NodeState};
-use crate::peer::failure::has_ended;
-use crate::peer::{Lane, Peers};
+use crate::peer::failure::is_peer_down;
+use crate::peer::{ConnectionClass, PeerClient};
 use crate::{Error, Result};
 
-/// Commands that may wait to be decided.
-const MAX_WAITING: usize = 10_000;
-/// Room that the log keeps for openraft's own small entries.
+/// Maximum number of commands waiting to be proposed.
+const MAX_PENDING_COMMANDS: usize = 10_000;
+/// Log space reserved for openraft's small internal entries.
 pub(crate) const LOG_SLACK_BYTES: usize = 16 << 10;
-/// Entries after which the state is saved and the log before it let go.
-const SAVE_AFTER_ENTRIES: u64 = 1_000;
+/// Number of entries after which a snapshot is saved and the log is purged.
+const SNAPSHOT_INTERVAL_ENTRIES: u64 = 1_000;
 
-/// How long a question to the group may look for its leader: a few elections.
+/// Maximum time for a request to find the leader; long enough for a few elections.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(8);
-/// How long one member may take to say how far the group is.
+/// Timeout for a read-index request to one member.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
-/// Between two tries.
-const TRY_AGAIN: Duration = Duration::from_millis(50);
-/// How long a node whose name another wants may take to say that it is there.
+/// Delay between attempts.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// Timeout for the liveness check of a node whose name another node claims.
 const ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a node may take to show what was decided.
-const SHOW_TIMEOUT: Duration = Duration::from_secs(8);
-/// And how long that of others is waited for where it must hold everywhere.
-const SHOW_EVERYWHERE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum time to wait for the local state to reflect a committed entry.
+const LOCAL_APPLY_TIMEOUT: Duration = Duration::from_secs(8);
+/// Maximum time to wait for all other nodes to reflect a committed entry.
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// This node's member of the metadata group, if it has one.
-pub(crate) struct Member {
-    pub(crate) raft: Raft<Types, MetadataMachine>,
-    pub(crate) log: Arc<Log>,
-    pub(crate) leadership: Leadership,
+/// The local replica of the metadata group.
+pub(crate) struct MetadataReplica {
+    pub(crate) raft: Raft<TypeConfig, MetadataStateMachine>,
+    pub(crate) log: Arc<RaftLog>,
+    pub(crate) leadership: LeadershipChecker,
 }
 
-/// What was decided, and by which entry: an answer to a node that has handed its commands on.
+/// The response to forwarded commands: their results and the index after their entry.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Answered {
-    next: u64,
-    decided: Vec<Decided>,
+pub(crate) struct ProposeResponse {
+    next_index: u64,
+    results: Vec<CommandResult>,
 }
 
-/// The metadata group as this node reaches it.
-pub(crate) struct Metadata {
-    member: Option<Member>,
-    peers: Option<Arc<Peers>>,
-    /// The member that led when it was asked last.
-    leader: Mutex<Option<Answerer>>,
-    /// How many others were asked so far. Each search goes on where the last has ended: the first few may take all of its time.
-    guesses: AtomicUsize,
+/// This node's handle for reading and changing the cluster metadata.
+pub(crate) struct MetadataClient {
+    member: Option<MetadataReplica>,
+    peers: Option<Arc<PeerClient>>,
+    /// The member that last responded as leader.
+    leader: Mutex<Option<CachedLeader>>,
+    /// Round-robin position for guessing the leader. Each search resumes where the previous one
+    /// ended, since the first few candidates may use up its entire deadline.
+    next_candidate: AtomicUsize,
     runtime: Handle,
-    published: Arc<Published>,
-    waiting: Mutex<Waiting>,
-    refreshes: Refreshes,
-    /// Asking all others whether they show what this node does.
-    rounds: Refreshes,
-    save_asked: AtomicU64,
-    /// The state as text, and one above the last entry that it covers, while somebody is being sent it.
-    encoded: tokio::sync::Mutex<Option<(u64, Weak<[u8]>)>>,
+    published: Arc<PublishedState>,
+    pending: Mutex<CommandQueue>,
+    read_barrier: ReadBarrier,
+    /// Shares the rounds that check whether all other nodes have caught up with this one.
+    propagation_barrier: ReadBarrier,
+    snapshot_requested_at: AtomicU64,
+    /// The encoded snapshot and its next index, cached while it is being sent to a peer.
+    encoded_snapshot: tokio::sync::Mutex<Option<(u64, Weak<[u8]>)>>,
 }
 
-/// What this node's own member hears of its group: the term, and who leads it. `None`: it has no member.
-type Heard = Option<(u64, Option<u64>)>;
+/// The term and leader according to the local replica; `None` if there is no local replica.
+type LeaderView = Option<(u64, Option<u64>)>;
 
-/// A member that led when it was asked.
+/// A member that has responded as leader.
 #[derive(Clone, Copy, Debug)]
-struct Answerer {
+struct CachedLeader {
     node: NodeId,
-    /// What this node's own member had heard by then.
-    heard: Heard,
+    /// The local replica's view at that time.
+    local_view: LeaderView,
 }
 
 #[derive(Default)]
-struct Waiting {
-    commands: VecDeque<(Command, oneshot::Sender<Result<Decided>>)>,
-    deciding: bool,
+struct CommandQueue {
+    commands: VecDeque<(Command, oneshot::Sender<Result<CommandResult>>)>,
+    is_proposing: bool,
 }
 
-impl Metadata {
-    pub(crate) fn new(member: Option<Member>, peers: Option<Arc<Peers>>, runtime: Handle, published: Arc<Published>) -> Arc<Metadata> {
-        Arc::new(Metadata {
+impl MetadataClient {
+    pub(crate) fn new(
+        member: Option<MetadataReplica>,
+        peers: Option<Arc<PeerClient>>,
+        runtime: Handle,
+        published: Arc<PublishedState>,
+    ) -> Arc<MetadataClient> {
+        Arc::new(MetadataClient {
             member,
             peers,
             leader: Mutex::default(),
-            guesses: AtomicUsize::new(0),
+            next_candidate: AtomicUsize::new(0),
             runtime,
             published,
-            waiting: Mutex::default(),
-            refreshes: Refreshes::default(),
-            rounds: Refreshes::default(),
-            save_asked: AtomicU64::new(0),
-            encoded: tokio::sync::Mutex::default(),
+            pending: Mutex::default(),
+            read_barrier: ReadBarrier::default(),
+            propagation_barrier: ReadBarrier::default(),
+            snapshot_requested_at: AtomicU64::new(0),
+            encoded_snapshot: tokio::sync::Mutex::default(),
         })
     }
 
-    /// Everything decided so far, as this node knows it.
-    pub(crate) fn state(&self) -> arc_swap::Guard<Arc<State>> {
+    /// Returns the cluster state as currently known to this node.
+    pub(crate) fn state(&self) -> arc_swap::Guard<Arc<ClusterState>> {
         self.published.state.load()
     }
 
-    /// Has a command decided; returns once this node's state shows it.
-    pub(crate) async fn decide(self: &Arc<Metadata>, command: Command) -> Result<Decided> {
-        let (answer, decided) = oneshot::channel();
+    /// Proposes a command and returns its result once the local state reflects it.
+    pub(crate) async fn propose(self: &Arc<MetadataClient>, command: Command) -> Result<CommandResult> {
+        let (result_tx, result_rx) = oneshot::channel();
         {
-            let mut waiting = self.waiting.lock();
-            if waiting.commands.len() >= MAX_WAITING {
-                return Err(Error::Busy { what: "the queue of the metadata group".to_owned(), limit: MAX_WAITING });
+            let mut pending = self.pending.lock();
+            if pending.commands.len() >= MAX_PENDING_COMMANDS {
+                return Err(Error::Busy { resource: "the metadata command queue".to_owned(), limit: MAX_PENDING_COMMANDS });
             }
-            waiting.commands.push_back((command, answer));
-            if !waiting.deciding {
-                waiting.deciding = true;
-                // A task of its own: the one that asked may be cancelled, the others' commands must not be.
-                self.runtime.spawn(self.clone().decide_waiting());
+            pending.commands.push_back((command, result_tx));
+            if !pending.is_proposing {
+                pending.is_proposing = true;
+                // Use a separate task, so that cancelling this caller does not cancel the commands
+                // of others.
+                self.runtime.spawn(self.clone().propose_pending());
             }
         }
-        decided.await.unwrap_or(Err(Error::ShuttingDown))
+        result_rx.await.unwrap_or(Err(Error::ShuttingDown))
     }
 
-    /// Takes a node in, or its new addresses. A name belongs to one node: the one before it must be out of reach.
-    pub(crate) async fn register(self: &Arc<Metadata>, node: NodeInfo, peers: Option<&Arc<Peers>>) -> Result<()> {
-        let named = self.state().nodes.values().find(|n| n.name == node.name && n.id != node.id && n.state != NodeState::Gone).cloned();
-        if let (Some(other), Some(peers)) = (named, peers) {
-            // Asked by its number: a new disk at its address does not answer for it.
-            let call = peers.call(other.id, Lane::Votes, "/peer/v1/alive", "");
+    /// Registers a node or updates its addresses. Names are unique, so a previous node with the
+    /// same name must be unreachable.
+    pub(crate) async fn register(self: &Arc<MetadataClient>, node: NodeInfo, peers: Option<&Arc<PeerClient>>) -> Result<()> {
+        let same_name = self.state().nodes.values().find(|n| n.name == node.name && n.id != node.id && n.state != NodeState::Gone).cloned();
+        if let (Some(other), Some(peers)) = (same_name, peers) {
+            // The request is addressed by node id, so a new node at the same address does not
+            // respond in its place.
+            let call = peers.call(other.id, ConnectionClass::Votes, "/peer/v1/alive", "");
             if other.id == peers.me() || matches!(tokio::time::timeout(ALIVE_TIMEOUT, call).await, Ok(Ok(_))) {
-                let why = format!("there is a node {} at {}: start this one with another --node-id", other.name, other.rpc);
-                return Err(Error::OtherCluster { why });
+                let reason = format!("node {} is already running at {}: start this node with a different --node-id", other.name, other.rpc);
+                return Err(Error::ClusterMismatch { reason });
             }
         }
         let name = node.name.clone();
-        match self.decide(Command::Register(node)).await? {
-            Decided::Outdated => Err(Error::OtherCluster { why: given_up(&name) }),
+        match self.propose(Command::Register(node)).await? {
+            CommandResult::PreconditionFailed => Err(Error::ClusterMismatch { reason: removed_node_message(&name) }),
             _ => Ok(()),
         }
     }
 
-    /// Has columns decided that a database lacks, in entries of bounded size; one decision for each.
+    /// Proposes the missing columns of a database in entries of limited size, and returns one
+    /// result per entry.
     pub(crate) async fn add_columns(
-        self: &Arc<Metadata>,
+        self: &Arc<MetadataClient>,
         database: &Arc<str>,
         missing: Vec<(Arc<str>, Vec<NewColumn>)>,
-    ) -> Result<Vec<Decided>> {
-        let mut decided = Vec::new();
-        for tables in cut(missing) {
-            decided.push(self.decide(Command::AddColumns { database: database.clone(), tables, all_or_none: true }).await?);
+    ) -> Result<Vec<CommandResult>> {
+        let mut results = Vec::new();
+        for tables in split_columns(missing) {
+            results.push(self.propose(Command::AddColumns { database: database.clone(), tables, all_or_none: true }).await?);
         }
-        Ok(decided)
+        Ok(results)
     }
 
-    async fn decide_waiting(self: Arc<Metadata>) {
+    async fn propose_pending(self: Arc<MetadataClient>) {
         loop {
-            let (commands, answers): (Vec<Command>, Vec<_>) = {
-                let mut waiting = self.waiting.lock();
+            let (commands, senders): (Vec<Command>, Vec<_>) = {
+                let mut pending = self.pending.lock();
                 let mut bytes = 0;
-                let fits = waiting.commands.iter().take_while(|(command, _)| {
-                    bytes += bytes_of(command);
-                    bytes <= ENTRY_NAME_BYTES
+                let fits = pending.commands.iter().take_while(|(command, _)| {
+                    bytes += estimated_size(command);
+                    bytes <= MAX_ENTRY_NAME_BYTES
                 });
-                let count = fits.count().max(1).min(waiting.commands.len());
+                let count = fits.count().max(1).min(pending.commands.len());
                 if count == 0 {
-                    waiting.deciding = false;
+                    pending.is_proposing = false;
                     return;
                 }
-                waiting.commands.drain(..count).unzip()
+                pending.commands.drain(..count).unzip()
             };
-            match self.propose(commands).await {
-                Ok(decided) => {
-                    for (answer, decided) in answers.into_iter().zip(decided) {
-                        let _ = answer.send(Ok(decided));
+            match self.propose_batch(commands).await {
+                Ok(results) => {
+                    for (result_tx, result) in senders.into_iter().zip(results) {
+                        let _ = result_tx.send(Ok(result));
                     }
                 }
                 Err(error) => {
-                    for answer in answers {
-                        let _ = answer.send(Err(error.again()));
+                    for result_tx in senders {
+                        let _ = result_tx.send(Err(error.duplicate()));
                     }
                 }
             }
-            self.save_if_long().await;
+            self.maybe_snapshot().await;
         }
     }
 
-    /// Has commands decided by whoever leads the group; this node's state shows them when it returns.
-    async fn propose(&self, commands: Vec<Command>) -> Result<Vec<Decided>> {
+    /// Commits `commands` through the leader and waits until the local state reflects them.
+    async fn propose_batch(&self, commands: Vec<Command>) -> Result<Vec<CommandResult>> {
         let bytes = Command::encode(&commands);
-        let answered = self
-            .at_leader(|at| {
+        let response = self
+            .with_leader(|location| {
                 let (commands, bytes) = (commands.clone(), bytes.clone());
                 async move {
-                    match at {
-                        At::Here(member) => self.propose_here(member, commands).await,
-                        At::There(peers, node) => {
-                            let answer = peers.call(node, Lane::Asks, "/peer/v1/metadata/decide", bytes).await?;
-                            serde_json::from_slice(&answer)
-                                .map_err(|e| Error::PeerFailed { node: node.to_string(), why: format!("its answer is none: {e}") })
+                    match location {
+                        MetadataLeaderLocation::Local(member) => self.propose_locally(member, commands).await,
+                        MetadataLeaderLocation::Remote(peers, node) => {
+                            let response = peers.call(node, ConnectionClass::Requests, "/peer/v1/metadata/decide", bytes).await?;
+                            serde_json::from_slice(&response)
+                                .map_err(|e| Error::PeerFailed { node: node.to_string(), reason: format!("invalid response: {e}") })
                         }
                     }
                 }
             })
             .await?;
-        self.wait_for(answered.next).await?;
-        Ok(answered.decided)
+        self.wait_for_index(response.next_index).await?;
+        Ok(response.results)
     }
 
-    /// Decides commands that another node hands on, if this one leads.
-    pub(crate) async fn decide_for_peer(&self, bytes: &[u8]) -> Result<Answered> {
-        let commands = Command::decode(bytes).map_err(|e| Error::PeerFailed { node: "a peer".to_owned(), why: e.to_string() })?;
-        let answered = self.propose_here(self.member()?, commands).await;
-        self.save_if_long().await;
-        answered
+    /// Proposes commands that another node has forwarded. Fails if this node is not the leader.
+    pub(crate) async fn handle_propose(&self, bytes: &[u8]) -> Result<ProposeResponse> {
+        let commands = Command::decode(bytes).map_err(|e| Error::PeerFailed { node: "a peer".to_owned(), reason: e.to_string() })?;
+        let response = self.propose_locally(self.member()?, commands).await;
+        self.maybe_snapshot().await;
+        response
     }
 
-    async fn propose_here(&self, member: &Member, commands: Vec<Command>) -> Result<Answered> {
-        // A node registers when it starts, to read at least, also where the disk is full.
+    async fn propose_locally(&self, member: &MetadataReplica, commands: Vec<Command>) -> Result<ProposeResponse> {
+        // Registration may use the reserved space, so that a node can start and serve reads even
+        // when the disk is full.
         let slack = if commands.iter().all(|command| matches!(command, Command::Register(_))) { 0 } else { LOG_SLACK_BYTES };
         let proposal = Proposal::metadata(commands);
         if let Err(error) = member.log.reserve(proposal.bytes().len() + slack) {
-            // What this member lacks is of no interest to who is to ask another one.
+            // On a follower, redirect the caller instead of reporting that the local disk is full.
             return Err(match member.raft.is_leader() {
                 true => error,
-                false => self.not_leading(None),
+                false => self.not_leader_error(None),
             });
         }
         match member.raft.client_write(proposal).await {
             Ok(response) => match response.data {
-                Answer::Metadata(decided) => Ok(Answered { next: response.log_id.index + 1, decided }),
-                other => unreachable!("the metadata group answers commands with decisions, not {other:?}"),
+                ApplyResponse::Metadata(results) => Ok(ProposeResponse { next_index: response.log_id.index + 1, results }),
+                other => unreachable!("unexpected response to metadata commands: {other:?}"),
             },
-            Err(RaftError::APIError(ClientWriteError::ForwardToLeader(to))) => Err(self.not_leading(to.leader_id)),
-            Err(RaftError::APIError(other)) => Err(Error::NoMetadataLeader { why: other.to_string() }),
-            Err(RaftError::Fatal(fatal)) => Err(ended(fatal)),
+            Err(RaftError::APIError(ClientWriteError::ForwardToLeader(to))) => Err(self.not_leader_error(to.leader_id)),
+            Err(RaftError::APIError(other)) => Err(Error::NoMetadataLeader { reason: other.to_string() }),
+            Err(RaftError::Fatal(fatal)) => Err(fatal_error(fatal)),
         }
     }
 
-    /// Returns when this node shows everything that was decided before the call.
+    /// Waits until the local state reflects everything committed before the call.
     ///
-    /// A group's only voter shows it already; else the leader is asked how far it is.
+    /// A sole voter is always up to date. Other nodes request a read index from the leader.
     pub(crate) async fn refresh(&self) -> Result<()> {
         if let Some(member) = &self.member
-            && member.log.sole_voter()
+            && member.log.is_sole_voter()
         {
             return Ok(());
         }
-        self.refreshes.since_now(self.ask_how_far()).await
+        self.read_barrier.wait(self.wait_for_read_index()).await
     }
 
-    async fn ask_how_far(&self) -> Result<()> {
-        let next = self
-            .at_leader(|at| async move {
-                let failed = |node: String, why: &str| Error::PeerFailed { node, why: why.to_owned() };
+    async fn wait_for_read_index(&self) -> Result<()> {
+        let next_index = self
+            .with_leader(|location| async move {
+                let failed = |node: String, reason: &str| Error::PeerFailed { node, reason: reason.to_owned() };
                 let reading = async {
-                    match at {
-                        At::Here(member) => self.read_here(member).await,
-                        At::There(peers, node) => {
-                            let answer = peers.call(node, Lane::Asks, "/peer/v1/metadata/read", Bytes::new()).await?;
-                            let text = std::str::from_utf8(&answer).ok().and_then(|text| text.parse().ok());
-                            text.ok_or_else(|| failed(node.to_string(), "its answer is no number"))
+                    match location {
+                        MetadataLeaderLocation::Local(member) => self.local_read_index(member).await,
+                        MetadataLeaderLocation::Remote(peers, node) => {
+                            let response = peers.call(node, ConnectionClass::Requests, "/peer/v1/metadata/read", Bytes::new()).await?;
+                            let index = std::str::from_utf8(&response).ok().and_then(|index| index.parse().ok());
+                            index.ok_or_else(|| failed(node.to_string(), "invalid read index in response"))
                         }
                     }
                 };
-                // One that hangs, or leads no majority, must not take all the time that there is.
-                let late = |_| Err(failed("the metadata's leader".to_owned(), "no answer in time"));
-                tokio::time::timeout(READ_TIMEOUT, reading).await.unwrap_or_else(late)
+                // A hung or partitioned leader must not use up the entire deadline.
+                let timed_out = |_| Err(failed("the metadata leader".to_owned(), "request timed out"));
+                tokio::time::timeout(READ_TIMEOUT, reading).await.unwrap_or_else(timed_out)
             })
             .await?;
-        self.wait_for(next).await
+        self.wait_for_index(next_index).await
     }
 
-    /// How far the group is, if this node leads it.
-    pub(crate) async fn read_for_peer(&self) -> Result<u64> {
-        self.read_here(self.member()?).await
+    /// Returns the read index (as the index after the last applied entry). Fails if this node is
+    /// not the leader.
+    pub(crate) async fn handle_read_index(&self) -> Result<u64> {
+        self.local_read_index(self.member()?).await
     }
 
-    async fn read_here(&self, member: &Member) -> Result<u64> {
-        if member.leadership.holds(&member.raft, &member.log).await {
-            return Ok(self.published.next());
+    async fn local_read_index(&self, member: &MetadataReplica) -> Result<u64> {
+        if member.leadership.confirm(&member.raft, &member.log).await {
+            return Ok(self.published.next_index());
         }
         match member.raft.ensure_linearizable(ReadPolicy::ReadIndex).await {
-            Ok(_) => Ok(self.published.next()),
-            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(to))) => Err(self.not_leading(to.leader_id)),
-            Err(RaftError::APIError(other)) => Err(Error::NoMetadataLeader { why: other.to_string() }),
-            Err(RaftError::Fatal(fatal)) => Err(ended(fatal)),
+            Ok(_) => Ok(self.published.next_index()),
+            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(to))) => Err(self.not_leader_error(to.leader_id)),
+            Err(RaftError::APIError(other)) => Err(Error::NoMetadataLeader { reason: other.to_string() }),
+            Err(RaftError::Fatal(fatal)) => Err(fatal_error(fatal)),
         }
     }
 
-    /// The nodes that the group may need for a majority, as its leader says: those that vote, and those that leave until that is committed.
+    /// Returns the nodes that may be needed for a quorum, according to the leader: the voters,
+    /// including those whose removal is not yet committed.
     pub(crate) async fn voters(&self) -> Result<BTreeSet<NodeId>> {
-        self.at_leader(|at| async move {
-            match at {
-                At::Here(_) => self.voters_for_peer().await,
-                At::There(peers, node) => {
-                    let answer = peers.call(node, Lane::Asks, "/peer/v1/metadata/voters", Bytes::new()).await?;
-                    serde_json::from_slice(&answer)
-                        .map_err(|e| Error::PeerFailed { node: node.to_string(), why: format!("its answer is none: {e}") })
+        self.with_leader(|location| async move {
+            match location {
+                MetadataLeaderLocation::Local(_) => self.handle_voters().await,
+                MetadataLeaderLocation::Remote(peers, node) => {
+                    let response = peers.call(node, ConnectionClass::Requests, "/peer/v1/metadata/voters", Bytes::new()).await?;
+                    serde_json::from_slice(&response)
+                        .map_err(|e| Error::PeerFailed { node: node.to_string(), reason: format!("invalid response: {e}") })
                 }
             }
         })
         .await
     }
 
-    /// The same, if this node leads.
-    pub(crate) async fn voters_for_peer(&self) -> Result<BTreeSet<NodeId>> {
+    /// Serves [`voters`](Self::voters). Fails if this node is not the leader.
+    pub(crate) async fn handle_voters(&self) -> Result<BTreeSet<NodeId>> {
         let member = self.member()?;
-        self.read_here(member).await?;
+        self.local_read_index(member).await?;
         let metrics = member.raft.metrics();
-        let now = metrics.borrow_watched();
-        Ok(now.membership_config.voter_ids().chain(now.committed_membership_config.voter_ids()).map(NodeId).collect())
+        let current = metrics.borrow_watched();
+        Ok(current.membership_config.voter_ids().chain(current.committed_membership_config.voter_ids()).map(NodeId).collect())
     }
 
-    fn member(&self) -> Result<&Member> {
-        self.member.as_ref().ok_or_else(|| Error::NoMetadataLeader { why: "this node is no member of it".to_owned() })
+    fn member(&self) -> Result<&MetadataReplica> {
+        self.member.as_ref().ok_or_else(|| Error::NoMetadataLeader { reason: "this node is not a member of the metadata group".to_owned() })
     }
 
-    /// The member that leads, as far as this node knows.
+    /// Returns the most likely leader.
     fn leader(&self) -> Option<NodeId> {
-        likely_leader(self.heard(), *self.leader.lock())
+        likely_leader(self.local_view(), *self.leader.lock())
     }
 
-    fn heard(&self) -> Heard {
+    fn local_view(&self) -> LeaderView {
         let metrics = self.member.as_ref()?.raft.metrics();
-        let now = metrics.borrow_watched();
-        Some((now.current_term, now.current_leader))
+        let current = metrics.borrow_watched();
+        Some((current.current_term, current.current_leader))
     }
 
-    /// What this member says where it does not lead. One that does not vote hears of no `leader`, and names whom it would ask itself.
-    fn not_leading(&self, leader: Option<u64>) -> Error {
-        not_leading(leader.or_else(|| self.leader().filter(|_| !self.leads()).map(|node| node.0)))
+    /// Returns the error for a request to a non-leader. A non-voter knows no `leader` from Raft,
+    /// and suggests the node that it would try itself.
+    fn not_leader_error(&self, leader: Option<u64>) -> Error {
+        not_leader_error(leader.or_else(|| self.leader().filter(|_| !self.is_leader()).map(|node| node.0)))
     }
 
-    /// Takes note that a member leads.
-    fn led_by(&self, node: NodeId) {
-        *self.leader.lock() = Some(Answerer { node, heard: self.heard() });
+    /// Records that `node` has responded as leader.
+    fn set_cached_leader(&self, node: NodeId) {
+        *self.leader.lock() = Some(CachedLeader { node, local_view: self.local_view() });
     }
 
-    /// Whether this node leads.
-    pub(crate) fn leads(&self) -> bool {
+    /// Returns whether this node leads the metadata group.
+    pub(crate) fn is_leader(&self) -> bool {
         self.member.as_ref().is_some_and(|member| member.raft.is_leader())
     }
 
-    /// Asks the leader, and asks again where it has changed, until there is an answer or it takes too long.
-    async fn at_leader<'a, T, F, Fut>(&'a self, ask: F) -> Result<T>
+    /// Runs `request` against the leader, following leader changes, until it gets a response or the
+    /// deadline passes.
+    async fn with_leader<'a, T, F, Fut>(&'a self, request: F) -> Result<T>
     where
-        F: Fn(At<'a>) -> Fut,
+        F: Fn(MetadataLeaderLocation<'a>) -> Fut,
         Fut: Future<Output = Result<T>>,
     {
         let deadline = Instant::now() + LEADER_TIMEOUT;
-        let (mut turn, mut named) = (0, None);
+        let (mut attempt, mut hinted) = (0, None);
         loop {
-            // Every other time somebody else is asked: whom this node takes for the leader may be none any more.
-            let leader = if turn % 2 == 0 { named.take().or_else(|| self.leader()) } else { None };
-            let leader = leader.filter(|leader| !self.state().has_given_up(*leader));
-            let at = match (&self.member, &self.peers, leader) {
-                (Some(member), None, _) => At::Here(member),
-                (Some(member), _, _) if member.raft.is_leader() => At::Here(member),
-                (_, Some(peers), Some(node)) if node != peers.me() => At::There(peers, node),
+            // Try a different node on every other attempt, since the presumed leader may be out of
+            // date.
+            let leader = if attempt % 2 == 0 { hinted.take().or_else(|| self.leader()) } else { None };
+            let leader = leader.filter(|leader| !self.state().is_removed(*leader));
+            let location = match (&self.member, &self.peers, leader) {
+                (Some(member), None, _) => MetadataLeaderLocation::Local(member),
+                (Some(member), _, _) if member.raft.is_leader() => MetadataLeaderLocation::Local(member),
+                (_, Some(peers), Some(node)) if node != peers.me() => MetadataLeaderLocation::Remote(peers, node),
                 (_, Some(peers), _) => {
-                    let Some(node) = self.someone(peers) else {
-                        return Err(Error::NoMetadataLeader { why: "no storage node is known".to_owned() });
+                    let Some(node) = self.guess_leader(peers) else {
+                        return Err(Error::NoMetadataLeader { reason: "no storage node is known".to_owned() });
                     };
-                    At::There(peers, node)
+                    MetadataLeaderLocation::Remote(peers, node)
                 }
-                (None, None, _) => unreachable!("a node without peers is the group's member"),
+                (None, None, _) => unreachable!("a standalone node is always a member of the metadata group"),
             };
-            turn += 1;
-            let asked = match at {
-                At::There(_, node) => Some(node),
-                At::Here(_) => None,
+            attempt += 1;
+            let target = match location {
+                MetadataLeaderLocation::Remote(_, node) => Some(node),
+                MetadataLeaderLocation::Local(_) => None,
             };
-            // Boxed: whoever awaits this would have all of it within itself, and the compiler bounds how deep that may go.
-            let error = match tokio::time::timeout_at(deadline, Box::pin(ask(at))).await {
+            // Box the future. Inlining it into every caller would exceed the compiler's type
+            // nesting limit.
+            let error = match tokio::time::timeout_at(deadline, Box::pin(request(location))).await {
                 Ok(Err(error @ (Error::NoMetadataLeader { .. } | Error::Unreachable { .. } | Error::PeerFailed { .. }))) => error,
-                Ok(Err(Error::ShuttingDown)) if asked.is_some() => {
-                    Error::NoMetadataLeader { why: "its leader is shutting down".to_owned() }
+                Ok(Err(Error::ShuttingDown)) if target.is_some() => {
+                    Error::NoMetadataLeader { reason: "the leader is shutting down".to_owned() }
                 }
-                // Another member goes on without one that has stopped.
-                Ok(Err(error @ Error::Stopped { .. })) if asked.is_some() => Error::NoMetadataLeader { why: error.to_string() },
-                Ok(answer) => {
-                    if let (Ok(_), Some(node)) = (&answer, asked) {
-                        self.led_by(node);
+                // If a remote member has stopped, another one takes over.
+                Ok(Err(error @ Error::Stopped { .. })) if target.is_some() => Error::NoMetadataLeader { reason: error.to_string() },
+                Ok(response) => {
+                    if let (Ok(_), Some(node)) = (&response, target) {
+                        self.set_cached_leader(node);
                     }
-                    return answer;
+                    return response;
                 }
-                Err(_) => Error::NoMetadataLeader { why: "no answer in time".to_owned() },
+                Err(_) => Error::NoMetadataLeader { reason: "request timed out".to_owned() },
             };
             {
-                let mut known = self.leader.lock();
-                if known.map(|known| known.node) == asked || !matches!(error, Error::NoMetadataLeader { .. }) {
-                    // Whom we took for the leader is gone, or leads no more.
-                    *known = None;
+                let mut cached = self.leader.lock();
+                if cached.map(|cached| cached.node) == target || !matches!(error, Error::NoMetadataLeader { .. }) {
+                    // The cached leader is unreachable or has stepped down.
+                    *cached = None;
                 }
             }
-            named = named_leader(&error).or(named);
-            if Instant::now() + TRY_AGAIN >= deadline {
+            hinted = parse_leader_hint(&error).or(hinted);
+            if Instant::now() + RETRY_DELAY >= deadline {
                 return Err(match error {
-                    Error::NoMetadataLeader { why } => Error::NoMetadataLeader { why },
-                    other => Error::NoMetadataLeader { why: other.to_string() },
+                    Error::NoMetadataLeader { reason } => Error::NoMetadataLeader { reason },
+                    other => Error::NoMetadataLeader { reason: other.to_string() },
                 });
             }
-            tokio::time::sleep(TRY_AGAIN).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
-    /// A node that may lead the group, another one each time.
-    fn someone(&self, peers: &Peers) -> Option<NodeId> {
-        let may = self.may_know(peers);
-        if may.is_empty() {
+    /// Returns the next candidate for the leader, in round-robin order.
+    fn guess_leader(&self, peers: &PeerClient) -> Option<NodeId> {
+        let candidates = self.candidate_members(peers);
+        if candidates.is_empty() {
             return None;
         }
-        Some(may[self.guesses.fetch_add(1, Ordering::Relaxed) % may.len()])
+        Some(candidates[self.next_candidate.fetch_add(1, Ordering::Relaxed) % candidates.len()])
     }
 
-    /// Returns when this node shows the entry before `next`.
-    async fn wait_for(&self, next: u64) -> Result<()> {
-        let mut shown = self.published.next.subscribe();
-        match tokio::time::timeout(SHOW_TIMEOUT, shown.wait_for(|&shown| shown >= next)).await {
+    /// Waits until the local state covers all entries before `next_index`.
+    async fn wait_for_index(&self, next_index: u64) -> Result<()> {
+        let mut applied = self.published.next_index.subscribe();
+        match tokio::time::timeout(LOCAL_APPLY_TIMEOUT, applied.wait_for(|&applied| applied >= next_index)).await {
             Ok(_) => Ok(()),
-            Err(_) => Err(Error::NoMetadataLeader { why: "this node has not heard of what was decided".to_owned() }),
+            Err(_) => Err(Error::NoMetadataLeader { reason: "timed out waiting for the committed change to reach this node".to_owned() }),
         }
     }
 
-    /// Returns when all other nodes show what this one does. One that is out of reach, or takes too long, is told of in the log.
+    /// Waits until all other nodes have caught up with this node's state. Nodes that are
+    /// unreachable or too slow are logged.
     ///
-    /// All who wait together share one round: each answer has the last entry, which has the commands of all of them.
-    pub(crate) async fn shown_everywhere(&self) {
-        // A round does not fail.
-        let _ = self.rounds.since_now(self.ask_everywhere().map(Ok)).await;
+    /// Concurrent callers share one round, because each response covers the last entry and
+    /// therefore the commands of all of them.
+    pub(crate) async fn wait_for_propagation(&self) {
+        // A round never fails.
+        let _ = self.propagation_barrier.wait(self.poll_all_nodes().map(Ok)).await;
     }
 
-    async fn ask_everywhere(&self) {
+    async fn poll_all_nodes(&self) {
         let Some(peers) = &self.peers else { return };
         let state = self.state().clone();
-        // A node answers once it shows more than that, or after `follow::PATIENCE`, which is longer.
-        let path = &format!("/peer/v1/metadata/after/{}?commands", self.published.next().saturating_sub(1));
-        let others = state.nodes.values().filter(|node| node.id != peers.me() && node.state != NodeState::Gone && !node.given_up);
-        let asked = others.map(|node| async move {
-            let shows = async {
+        // A node responds once it has newer state than this, or after `follow::LONG_POLL_TIMEOUT`,
+        // which exceeds the timeout here.
+        let path = &format!("/peer/v1/metadata/after/{}?commands", self.published.next_index().saturating_sub(1));
+        let others = state.nodes.values().filter(|node| node.id != peers.me() && node.state != NodeState::Gone && !node.is_removed);
+        let checks = others.map(|node| async move {
+            let caught_up = async {
                 loop {
-                    match peers.call(node.id, Lane::Asks, path, "").await {
+                    match peers.call(node.id, ConnectionClass::Requests, path, "").await {
                         Ok(_) => return true,
-                        // It answers nobody, and when it starts it first hears of all this.
-                        Err(error) if has_ended(&error) => return false,
-                        Err(_) => tokio::time::sleep(TRY_AGAIN).await,
+                        // The node is down. It serves no requests, and catches up first when it
+                        // restarts.
+                        Err(error) if is_peer_down(&error) => return false,
+                        Err(_) => tokio::time::sleep(RETRY_DELAY).await,
                     }
                 }
             };
-            let is_shown = tokio::time::timeout(SHOW_EVERYWHERE_TIMEOUT, shows).await.unwrap_or(false);
-            (!is_shown).then_some(node.name.as_str())
+            let is_caught_up = tokio::time::timeout(PROPAGATION_TIMEOUT, caught_up).await.unwrap_or(false);
+            (!is_caught_up).then_some(node.name.as_str())
         });
-        let behind: Vec<&str> = join_all(asked).await.into_iter().flatten().collect();
+        let behind: Vec<&str> = join_all(checks).await.into_iter().flatten().collect();
         if !behind.is_empty() {
-            tracing::warn!(nodes = behind.join(", "), "these nodes do not show yet what was decided; they will once they are in reach");
+            tracing::warn!(nodes = behind.join(", "), "nodes have not received the latest metadata; they will catch up once reachable");
         }
     }
 
-    /// The group's own part of this node, if it has one.
-    pub(crate) fn own(&self) -> Option<&Member> {
+    /// Returns the local replica of the metadata group, if there is one.
+    pub(crate) fn local_replica(&self) -> Option<&MetadataReplica> {
         self.member.as_ref()
     }
 
-    /// Has the state saved when enough has been decided since, and lets go of the log before what is saved.
-    pub(crate) async fn save_if_long(&self) {
+    /// Triggers a snapshot if enough entries have been committed since the last one, and purges the
+    /// log up to the previous snapshot.
+    pub(crate) async fn maybe_snapshot(&self) {
         let Some(member) = &self.member else { return };
-        let next = self.published.next();
-        let saved = self.published.saved.load(Ordering::Acquire);
-        let asked = self.save_asked.load(Ordering::Relaxed);
-        if next < saved.max(asked) + SAVE_AFTER_ENTRIES {
+        let next_index = self.published.next_index();
+        let saved = self.published.saved_next_index.load(Ordering::Acquire);
+        let requested_at = self.snapshot_requested_at.load(Ordering::Relaxed);
+        if next_index < saved.max(requested_at) + SNAPSHOT_INTERVAL_ENTRIES {
             return;
         }
-        self.save_asked.store(next, Ordering::Relaxed);
-        // What the last save covered; this one's is let go at the next. A group that has stopped says so elsewhere.
+        self.snapshot_requested_at.store(next_index, Ordering::Relaxed);
+        // Purge what the previous snapshot covers; this one's entries are purged next time. A
+        // stopped group reports its failure elsewhere.
         if saved > 0 {
             let _ = group::purge(&member.raft, &member.log, saved - 1).await;
         }
@@ -518,54 +544,56 @@ impl Metadata {
     pub(crate) async fn shutdown(&self) {
         let Some(member) = &self.member else { return };
         if let Err(error) = member.raft.shutdown().await {
-            tracing::warn!(%error, "the metadata group did not stop cleanly");
+            tracing::warn!(%error, "metadata group did not shut down cleanly");
         }
-        member.log.mark();
+        member.log.write_end_marker();
     }
 }
 
-/// Who is to be asked first. A member that was let go takes whom it followed last for the leader for ever, as nobody tells it anything: so
-/// whoever has answered since is asked again, until it hears of another term or leader.
-fn likely_leader(heard: Heard, answered: Option<Answerer>) -> Option<NodeId> {
-    let own = heard.and_then(|(_, leader)| leader).map(NodeId);
-    match answered {
-        Some(answered) if answered.heard == heard || own.is_none() => Some(answered.node),
-        _ => own,
+/// Returns the node to try first.
+///
+/// A removed member receives no more messages and reports its last leader forever. The cached
+/// leader is therefore preferred until the local replica sees a different term or leader.
+fn likely_leader(local_view: LeaderView, cached: Option<CachedLeader>) -> Option<NodeId> {
+    let local_leader = local_view.and_then(|(_, leader)| leader).map(NodeId);
+    match cached {
+        Some(cached) if cached.local_view == local_view || local_leader.is_none() => Some(cached.node),
+        _ => local_leader,
     }
 }
 
-/// What those are told who ask a member that has ended.
-fn ended(fatal: Fatal<Types>) -> Error {
+/// Converts a fatal Raft error into the error returned to callers.
+fn fatal_error(fatal: Fatal<TypeConfig>) -> Error {
     match fatal {
         Fatal::Stopped => Error::ShuttingDown,
-        error => Error::Stopped { what: METADATA.to_owned(), why: error.to_string() },
+        error => Error::Stopped { group: METADATA_GROUP_NAME.to_owned(), reason: error.to_string() },
     }
 }
 
-/// What a member says that does not lead. Other nodes read it, of other versions too: see [`named_leader`].
-fn not_leading(leader: Option<u64>) -> Error {
-    let why = leader.map_or("nobody leads it".to_owned(), |node| format!("node {node} leads it"));
-    Error::NoMetadataLeader { why }
+/// Returns the error for a request to a non-leader. Other nodes, including other versions, parse
+/// this text: see [`parse_leader_hint`].
+fn not_leader_error(leader: Option<u64>) -> Error {
+    let reason = leader.map_or("no leader is elected".to_owned(), |node| format!("node {node} leads it"));
+    Error::NoMetadataLeader { reason }
 }
 
-/// Whom [`not_leading`] has named.
-fn named_leader(error: &Error) -> Option<NodeId> {
-    let Error::NoMetadataLeader { why } = error else { return None };
-    why.strip_prefix("node ")?.strip_suffix(" leads it")?.parse().ok().map(NodeId)
+/// Extracts the leader from an error created by [`not_leader_error`].
+fn parse_leader_hint(error: &Error) -> Option<NodeId> {
+    let Error::NoMetadataLeader { reason } = error else { return None };
+    reason.strip_prefix("node ")?.strip_suffix(" leads it")?.parse().ok().map(NodeId)
 }
 
-/// What a node is told that was given up and is there all the same.
-pub(crate) fn given_up(name: &str) -> String {
+/// Returns the error message for a removed node that tries to rejoin.
+pub(crate) fn removed_node_message(name: &str) -> String {
     format!(
-        "the cluster has given up the node whose data directory this is, and goes on without it: start {name} with an empty --data-dir to \
-         take it in anew"
+        "this data directory belongs to a node that was removed from the cluster: start {name} with an empty --data-dir to rejoin as a new node"
     )
 }
 
-/// Where a question to the group goes.
-enum At<'a> {
-    Here(&'a Member),
-    There(&'a Arc<Peers>, NodeId),
+/// The location of the metadata leader.
+enum MetadataLeaderLocation<'a> {
+    Local(&'a MetadataReplica),
+    Remote(&'a Arc<PeerClient>, NodeId),
 }
 
 #[cfg(test)]
@@ -573,26 +601,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_names_the_leader_to_the_node_that_asked() {
-        let heard = |error: Error| named_leader(&crate::peer::refusal::decode(&crate::peer::refusal::encode(&error)).unwrap());
-        assert_eq!([Some(7), None].map(|leader| heard(not_leading(leader))), [Some(NodeId(7)), None]);
+    fn leader_hint_survives_rpc_encoding() {
+        let round_trip = |error: Error| parse_leader_hint(&crate::peer::refusal::decode(&crate::peer::refusal::encode(&error)).unwrap());
+        assert_eq!([Some(7), None].map(|leader| round_trip(not_leader_error(leader))), [Some(NodeId(7)), None]);
     }
 
     #[test]
-    fn whoever_has_answered_is_asked_again_until_this_nodes_member_hears_of_another_leader() {
-        let answered = |node, heard| Some(Answerer { node: NodeId(node), heard });
-        for (heard, answered, asked) in [
+    fn cached_leader_is_preferred_until_the_local_view_changes() {
+        let cached = |node, local_view| Some(CachedLeader { node: NodeId(node), local_view });
+        for (local_view, cached, expected) in [
             (None, None, None),
-            (None, answered(7, None), Some(7)),
+            (None, cached(7, None), Some(7)),
             (Some((3, Some(1))), None, Some(1)),
-            // It was let go when 1 led.
-            (Some((3, Some(1))), answered(7, Some((3, Some(1)))), Some(7)),
-            // It was not: another leads now, or the same one again.
-            (Some((4, Some(2))), answered(7, Some((3, Some(1)))), Some(2)),
-            (Some((5, Some(1))), answered(7, Some((3, Some(1)))), Some(1)),
-            (Some((4, None)), answered(7, Some((3, Some(1)))), Some(7)),
+            // The local replica was removed while node 1 was the leader.
+            (Some((3, Some(1))), cached(7, Some((3, Some(1)))), Some(7)),
+            // It was not removed: it has since seen a new leader, or the same one in a new term.
+            (Some((4, Some(2))), cached(7, Some((3, Some(1)))), Some(2)),
+            (Some((5, Some(1))), cached(7, Some((3, Some(1)))), Some(1)),
+            (Some((4, None)), cached(7, Some((3, Some(1)))), Some(7)),
         ] {
-            assert_eq!(likely_leader(heard, answered), asked.map(NodeId), "{heard:?} {answered:?}");
+            assert_eq!(likely_leader(local_view, cached), expected.map(NodeId), "{local_view:?} {cached:?}");
         }
     }
 }

@@ -1,12 +1,15 @@
-//! What a node that follows the group is told: the commands decided since it last heard, where they are at hand, else the whole
-//! state.
+//! Responses to the metadata watch: the commands committed since the watcher's position if they are
+//! cached, and a full snapshot otherwise.
 //!
 //! ```text
-//! POST /peer/v1/metadata/after/N?commands  -> {"age_ms": 5, "shown": null, "decided": {"since": N, "next": M, "entries": [[N, [command, …]], …]}}
-//! POST /peer/v1/metadata/after/N           -> {"age_ms": 5, "shown": {"next": M, "state": …}}
+//! POST /peer/v1/metadata/after/N?commands
+//!   -> {"age_ms": 5, "snapshot": null,
+//!       "committed": {"first_index": N, "next_index": M, "entries": [[N, [command, …]], …]}}
+//! POST /peer/v1/metadata/after/N
+//!   -> {"age_ms": 5, "snapshot": {"next_index": M, "state": …}}
 //! ```
 //!
-//! The first form may be answered like the second, which is all that older programs ask for and answer.
+//! The first request may also get the second response. Older versions support only the second form.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,157 +19,163 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::command::{Command, OVERHEAD_BYTES, bytes_of};
-use super::machine::Shown;
-use super::{Member, Metadata, State, follow};
-use crate::directory::blocking::blocking;
+use super::command::{Command, OVERHEAD_BYTES, estimated_size};
+use super::machine::MetadataSnapshot;
+use super::{ClusterState, MetadataClient, MetadataReplica, follow};
+use crate::directory::blocking::run_blocking;
 use crate::{Error, Result, group};
 
-/// Bytes of commands that are kept for those who follow, about. Who lacks more gets the whole state.
-const RECENT_BYTES: usize = 4 << 20;
+/// Approximate size of the command cache. A watcher that is further behind receives a snapshot.
+const COMMAND_CACHE_BYTES: usize = 4 << 20;
 
-/// What a node says to one that follows it.
+/// The response to a watch request.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct News {
-    /// How old this is: since the group's leader said it.
+pub(crate) struct MetadataDelta {
+    /// Milliseconds since the leader last confirmed this state.
     pub(crate) age_ms: u64,
-    /// The state, if it is newer and its commands are not at hand.
-    pub(crate) shown: Option<Shown>,
-    /// What has led to the newest state.
+    /// The full state, if it is newer and the commands are no longer cached.
+    pub(crate) snapshot: Option<MetadataSnapshot>,
+    /// The commands that lead to the latest state.
     #[serde(default)]
-    pub(crate) decided: Option<Decisions>,
+    pub(crate) committed: Option<CommittedEntries>,
 }
 
-/// All that was decided by some entries of the group's log.
+/// The commands of a contiguous range of log entries.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Decisions {
-    /// The first entry.
-    pub(super) since: u64,
-    /// One above the last.
-    pub(super) next: u64,
-    /// Those with commands.
-    pub(super) entries: Vec<Entry>,
+pub(crate) struct CommittedEntries {
+    /// The index of the first entry.
+    pub(super) first_index: u64,
+    /// The index after the last entry.
+    pub(super) next_index: u64,
+    /// The entries in the range that contain commands.
+    pub(super) entries: Vec<CommandEntry>,
 }
 
-/// An entry's index, and its commands.
-type Entry = (u64, Arc<[Command]>);
+/// An entry's index and commands.
+type CommandEntry = (u64, Arc<[Command]>);
 
-/// Whoever asks for news.
+/// The response format that a watcher supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Listener {
-    /// It takes commands.
-    Current,
-    /// Its program knows whole states only.
-    Older,
+pub(crate) enum DeltaFormat {
+    /// Commands or a snapshot.
+    Commands,
+    /// Only snapshots, as in older versions.
+    SnapshotOnly,
 }
 
-impl Listener {
-    /// By the query of its request.
-    pub(crate) fn of(query: Option<&str>) -> Listener {
-        if query == Some("commands") { Listener::Current } else { Listener::Older }
+impl DeltaFormat {
+    /// Determines the format from the request's query string.
+    pub(crate) fn from_query(query: Option<&str>) -> DeltaFormat {
+        if query == Some("commands") { DeltaFormat::Commands } else { DeltaFormat::SnapshotOnly }
     }
 }
 
-impl Metadata {
-    /// Where news of the state show up.
-    pub(crate) fn news(&self) -> tokio::sync::watch::Receiver<u64> {
-        self.published.next.subscribe()
+impl MetadataClient {
+    /// Returns a receiver that is notified of each state change with the new next index.
+    pub(crate) fn subscribe(&self) -> tokio::sync::watch::Receiver<u64> {
+        self.published.next_index.subscribe()
     }
 
-    /// The state and how far it is.
-    pub(super) fn shown(&self) -> Shown {
-        // Under the lock of `next`, so that the two belong together.
-        let next = self.published.next.borrow();
-        Shown { next: *next, state: State::clone(&self.state()) }
+    /// Returns a copy of the state with its log position.
+    pub(super) fn snapshot(&self) -> MetadataSnapshot {
+        // Hold the lock of `next_index`, so that the index and the state are consistent.
+        let next_index = self.published.next_index.borrow();
+        MetadataSnapshot { next_index: *next_index, state: ClusterState::clone(&self.state()) }
     }
 
-    /// The same as text, if it is newer than `after`. It may be long: it is made on a thread of its own, and once for all who ask
-    /// at the same time.
-    pub(crate) async fn shown_after(&self, after: u64) -> Result<Option<Bytes>> {
-        let mut encoded = self.encoded.lock().await;
-        let shown = self.shown();
-        let next = shown.next;
-        if next <= after {
+    /// Returns the encoded snapshot if it is newer than `after`. It may be large, so it is encoded
+    /// on a blocking thread and shared by concurrent callers.
+    pub(crate) async fn encoded_snapshot_after(&self, after: u64) -> Result<Option<Bytes>> {
+        let mut encoded = self.encoded_snapshot.lock().await;
+        let snapshot = self.snapshot();
+        let next_index = snapshot.next_index;
+        if next_index <= after {
             return Ok(None);
         }
-        let at_hand = encoded.as_ref().filter(|(of, _)| *of == next).and_then(|(_, text)| text.upgrade());
-        let text = match at_hand {
-            Some(text) => text,
-            None => blocking(move || Ok(Arc::from(serde_json::to_vec(&shown).expect("writing to memory")))).await?,
+        let cached = encoded.as_ref().filter(|(index, _)| *index == next_index).and_then(|(_, json)| json.upgrade());
+        let json = match cached {
+            Some(json) => json,
+            None => run_blocking(move || Ok(Arc::from(serde_json::to_vec(&snapshot).expect("serializing to memory cannot fail")))).await?,
         };
-        *encoded = Some((next, Arc::downgrade(&text)));
-        Ok(Some(Bytes::from_owner(text)))
+        *encoded = Some((next_index, Arc::downgrade(&json)));
+        Ok(Some(Bytes::from_owner(json)))
     }
 
-    /// What is newer than `after`, for a node that follows this one, as soon as there is something. Refused where this node has
-    /// not heard of a member that has a leader for too long: nodes that follow each other would all stay as they are.
-    pub(crate) async fn news_for_peer(&self, after: u64, listener: Listener) -> Result<Vec<Bytes>> {
-        let old = || Error::NoMetadataLeader { why: "this node has heard nothing of the metadata group for too long".to_owned() };
-        self.age().ok_or_else(old)?;
-        let _ = tokio::time::timeout(follow::PATIENCE, self.news().wait_for(|&next| next > after)).await;
-        // What is told grows older while it is written down.
-        let (age, since) = (self.age().ok_or_else(old)?, Instant::now());
-        let decided = self.published.decided_from(after).filter(|_| listener == Listener::Current);
-        let whole = match &decided {
+    /// Serves a watch request: waits for state newer than `after` and returns the encoded delta.
+    ///
+    /// Fails if the leader has not confirmed this node's state recently. Otherwise nodes that watch
+    /// each other would stay stale forever.
+    pub(crate) async fn handle_watch(&self, after: u64, format: DeltaFormat) -> Result<Vec<Bytes>> {
+        let too_old = || Error::NoMetadataLeader { reason: "this node has not received metadata updates for too long".to_owned() };
+        self.age().ok_or_else(too_old)?;
+        let _ = tokio::time::timeout(follow::LONG_POLL_TIMEOUT, self.subscribe().wait_for(|&next_index| next_index > after)).await;
+        // Include the encoding time in the reported age.
+        let (age, started) = (self.age().ok_or_else(too_old)?, Instant::now());
+        let committed = self.published.commands_since(after).filter(|_| format == DeltaFormat::Commands);
+        let snapshot = match &committed {
             Some(_) => None,
-            None => self.shown_after(after).await?,
+            None => self.encoded_snapshot_after(after).await?,
         };
-        Ok(answer((age + since.elapsed()).as_millis() as u64, whole, decided))
+        Ok(encode_delta((age + started.elapsed()).as_millis() as u64, snapshot, committed))
     }
 
-    /// How old at most what this node shows is; `None`: too old to tell others.
+    /// Returns an upper bound on the age of the local state, or `None` if it is too old to serve.
     fn age(&self) -> Option<Duration> {
-        // A member that was let go, or is cut off, still takes whom it followed for its leader: only the leader itself knows,
-        // and as long as a majority says so.
-        let of_leader = |member: &Member| group::age_as_leader(&member.raft, &member.log);
-        let of_others = || self.published.fresh.lock().map(|fresh| fresh.elapsed());
-        self.member.as_ref().and_then(of_leader).or_else(of_others).filter(|age| *age <= follow::TOO_OLD)
+        // A removed or partitioned member still trusts its last leader. Only the leader itself
+        // knows that its state is current, and only while a quorum acknowledges it.
+        let leader_age = |member: &MetadataReplica| group::quorum_ack_age(&member.raft, &member.log);
+        let watch_age = || self.published.confirmed_at.lock().map(|confirmed_at| confirmed_at.elapsed());
+        self.member.as_ref().and_then(leader_age).or_else(watch_age).filter(|age| *age <= follow::MAX_STATE_AGE)
     }
 }
 
-/// The pieces of an answer; `whole` is a [`Shown`] as text.
-fn answer(age_ms: u64, whole: Option<Bytes>, decided: Option<Decisions>) -> Vec<Bytes> {
-    match whole {
-        Some(whole) => vec![format!("{{\"age_ms\":{age_ms},\"shown\":").into(), whole, Bytes::from_static(b"}")],
-        None => vec![serde_json::to_vec(&News { age_ms, shown: None, decided }).expect("writing to memory").into()],
+/// Returns the chunks of an encoded [`MetadataDelta`]. `snapshot` is an encoded
+/// [`MetadataSnapshot`].
+fn encode_delta(age_ms: u64, snapshot: Option<Bytes>, committed: Option<CommittedEntries>) -> Vec<Bytes> {
+    match snapshot {
+        Some(snapshot) => vec![format!("{{\"age_ms\":{age_ms},\"snapshot\":").into(), snapshot, Bytes::from_static(b"}")],
+        None => vec![
+            serde_json::to_vec(&MetadataDelta { age_ms, snapshot: None, committed }).expect("serializing to memory cannot fail").into(),
+        ],
     }
 }
 
-/// The newest commands.
+/// A cache of the most recently committed commands.
 #[derive(Default)]
-pub(super) struct Recent {
-    /// All that was decided by this entry and later ones is here.
-    since: u64,
-    entries: VecDeque<Entry>,
+pub(super) struct CommandCache {
+    /// The commands of all entries from this index on are cached.
+    first_index: u64,
+    entries: VecDeque<CommandEntry>,
     bytes: usize,
 }
 
-impl Recent {
-    /// Of what was decided before this entry nothing is known but what it has led to.
-    pub(super) fn begin_at(&mut self, next: u64) {
-        *self = Recent { since: next, ..Recent::default() };
+impl CommandCache {
+    /// Clears the cache after the state has jumped to `next_index` without the intervening
+    /// commands.
+    pub(super) fn reset_to(&mut self, next_index: u64) {
+        *self = CommandCache { first_index: next_index, ..CommandCache::default() };
     }
 
     pub(super) fn push(&mut self, index: u64, commands: Arc<[Command]>) {
         if commands.is_empty() {
             return;
         }
-        self.bytes += size(&commands);
+        self.bytes += cached_size(&commands);
         self.entries.push_back((index, commands));
-        while self.bytes > RECENT_BYTES
+        while self.bytes > COMMAND_CACHE_BYTES
             && let Some((index, commands)) = self.entries.pop_front()
         {
-            self.bytes -= size(&commands);
-            self.since = index + 1;
+            self.bytes -= cached_size(&commands);
+            self.first_index = index + 1;
         }
     }
 
-    /// What was decided by an entry and later ones; `None`: not all of it is here any more.
-    pub(super) fn at_hand(&self, first: u64) -> Option<Vec<Entry>> {
-        (first >= self.since).then(|| self.entries.iter().filter(|(index, _)| *index >= first).cloned().collect())
+    /// Returns the entries from `first` on, or `None` if some have been evicted.
+    pub(super) fn entries_since(&self, first: u64) -> Option<Vec<CommandEntry>> {
+        (first >= self.first_index).then(|| self.entries.iter().filter(|(index, _)| *index >= first).cloned().collect())
     }
 }
 
-fn size(commands: &[Command]) -> usize {
-    OVERHEAD_BYTES + commands.iter().map(bytes_of).sum::<usize>()
+fn cached_size(commands: &[Command]) -> usize {
+    OVERHEAD_BYTES + commands.iter().map(estimated_size).sum::<usize>()
 }

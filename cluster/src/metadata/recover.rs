@@ -1,18 +1,21 @@
-//! Has the metadata group go on with one member where its majority is gone for ever, on an operator's word.
+//! Unsafe recovery of the metadata group: at an operator's request, a group that has permanently
+//! lost its quorum continues with a single voter.
 //!
-//! Shards are recovered by what this group decides (`recover/mod.rs`), so it is the first to go on. It goes on from the newest state that
-//! anybody in reach shows, with what the log of the one that goes on has beyond: nodes that are no members know what was decided too.
-//! What was decided after that is lost, and who learned of it may be anywhere: entries of shards name tables that are not known any more.
-//! So the numbers that may have been given out are skipped, and the group's log goes on far above its end: whoever has heard
-//! of lost entries takes what is decided from now on for newer, as it is.
+//! Shard recovery depends on the metadata group (`recovery::shard`), so this group is recovered
+//! first. It resumes from the latest state on any reachable node, including non-members, plus any
+//! later entries in the surviving member's log. Anything committed after that is lost, but may have
+//! been observed anywhere: shard entries may refer to tables that are no longer known. Recovery
+//! therefore skips all ids that may have been allocated, and resumes the log far past its old end,
+//! so that nodes that saw the lost entries still treat new entries as newer.
 //!
-//! The members that are lost are given up in the same step. They must never come back. One that does all the same, with its old disk,
-//! is told by whoever has heard of this, and stops (`follow.rs`, `start/metadata.rs`).
+//! The lost members are removed in the same step and must never return. One that does return with
+//! its old disk learns of its removal from any informed peer and stops (`metadata::watch`,
+//! `startup::metadata`).
 //!
 //! ```text
-//! POST /peer/v1/metadata/member                  -> JSON Leading: what this node's member says of the group
-//! POST /peer/v1/metadata/shown/N                 -> JSON Shown or null: what this node shows, if it is newer than entry N
-//! POST /peer/v1/metadata/recover   [node, …]     -> JSON u64: goes on without these, from what was decided up to this entry
+//! POST /peer/v1/metadata/member              -> JSON ReplicaStatus of the local replica
+//! POST /peer/v1/metadata/shown/N             -> JSON MetadataSnapshot if newer than N, else null
+//! POST /peer/v1/metadata/recover  [node, …]  -> JSON u64: last entry retained; removes the nodes
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,225 +30,263 @@ use openraft::EntryPayload;
 use openraft::async_runtime::WatchReceiver;
 use openraft::storage::RaftLogReader;
 use serde::{Deserialize, Serialize};
-use storage::disk::Disk;
+use storage::disk::FileSystem;
 use storage::wal::{Syncer, WalOptions};
 
-use super::{Member, Metadata, MetadataMachine, Shown, State};
+use super::{ClusterState, MetadataClient, MetadataReplica, MetadataSnapshot, MetadataStateMachine};
 use crate::directory::identity::Identity;
-use crate::directory::state_file::{self, StateFile};
-use crate::forward::Leading;
+use crate::directory::state_file::{self, StateFileKind};
+use crate::forward::ReplicaStatus;
 use crate::group::{
-    self, Content, GroupId, GroupKind, METADATA, Membership, NOBODY, Snapshot, SnapshotMeta, StoredMembership, Vote, log_id,
+    self, GroupId, GroupKind, METADATA_GROUP_NAME, Membership, PLACEHOLDER_NODE_ID, ProposalContent, Snapshot, SnapshotMeta,
+    StoredMembership, Vote, log_id,
 };
 use crate::health::Health;
-use crate::log_store::{LogStore, ToldOfFailures};
+use crate::log_store::{HealthHandles, LogStore};
 use crate::node::Cluster;
 use crate::nodes::NodeInfo;
-use crate::peer::{Lane, Peers};
-use crate::recover::pauses::{PAUSE, unless_paused};
-use crate::recover::{choose, go_on_alone};
-use crate::start::{METADATA_SEGMENT_BYTES, founding_replica};
+use crate::peer::{ConnectionClass, PeerClient};
+use crate::recover::pauses::{PAUSE_THRESHOLD, abort_on_pause};
+use crate::recover::{assess_quorum, force_single_voter};
+use crate::start::{METADATA_SEGMENT_BYTES, initial_replica_id};
 use crate::{Error, Result};
 
-/// How long a node may take to say what it has: it is done once, and who does not answer is given up.
-const ASK_TIMEOUT: Duration = Duration::from_secs(5);
-/// Entries that are left out of the log: more than were ever decided and not heard of by those that are left.
+/// Timeout for a status request. There is no retry: a node that does not respond is removed.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// Number of log indexes to skip; more than can have been committed without any survivor seeing
+/// them.
 const SKIPPED_ENTRIES: u64 = 1 << 20;
 
-/// What giving up the lost members of the metadata group has cost, as far as anybody can still know.
+/// The result of metadata recovery, including the losses that can still be determined.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecoveredMetadata {
-    /// The members that were given up.
+    /// The names of the removed members.
     pub lost: Vec<String>,
-    /// The node that the group goes on with.
+    /// The node on which the group continues.
     pub node: String,
-    /// The last entry of its log that anybody had; what was decided after it is lost.
+    /// The last log entry that any survivor had. Later changes are lost.
     pub entry: u64,
-    /// The shards that have lost their majority as well: each is to be recovered next.
+    /// The shards that have also lost their quorum. Each must be recovered next.
     pub shards: Vec<u32>,
 }
 
 impl Cluster {
-    /// Gives up the members of the metadata group that are out of reach, where so few are left that they can decide nothing.
+    /// Removes the unreachable members of a metadata group that has lost its quorum. Committed
+    /// changes may be lost.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::QuorumNotLost`] if a quorum is reachable, and [`Error::PeerFailed`] if a
+    /// member that would be removed is running.
     pub async fn recover_metadata(&self) -> Result<RecoveredMetadata> {
-        let what = || "the metadata".to_owned();
-        let Some(peers) = &self.peers else { return Err(Error::NotLost { what: what(), left: 1, of: 1 }) };
+        let group_name = || "the metadata".to_owned();
+        let Some(peers) = &self.peers else { return Err(Error::QuorumNotLost { group: group_name(), reachable: 1, total: 1 }) };
         let state = self.metadata.state().clone();
-        let known = peers.known().into_iter().filter(|node| !state.has_given_up(*node));
-        let answers: BTreeMap<NodeId, Leading> = join_all(known.map(|node| async move {
-            let answer = tokio::time::timeout(ASK_TIMEOUT, ask::<Leading>(peers, node, "member", Bytes::new())).await;
-            Some((node, answer.ok()?.ok()?))
+        let known = peers.known_nodes().into_iter().filter(|node| !state.is_removed(*node));
+        let statuses: BTreeMap<NodeId, ReplicaStatus> = join_all(known.map(|node| async move {
+            let response = tokio::time::timeout(REQUEST_TIMEOUT, call_metadata::<ReplicaStatus>(peers, node, "member", Bytes::new())).await;
+            Some((node, response.ok()?.ok()?))
         }))
         .await
         .into_iter()
         .flatten()
-        .chain([(peers.me(), self.metadata.leading())])
+        .chain([(peers.me(), self.metadata.local_replica_status())])
         .collect();
-        let choice = choose(&answers, &[]);
-        if choice.can_decide {
-            return Err(Error::NotLost { what: what(), left: choice.left.len(), of: choice.voters.len() });
+        let choice = assess_quorum(&statuses, &[]);
+        if choice.has_quorum {
+            return Err(Error::QuorumNotLost { group: group_name(), reachable: choice.surviving_voters.len(), total: choice.voters.len() });
         }
-        let node = choice.goes_on.ok_or_else(|| Error::NoMetadataLeader { why: "no node in reach is a member of it".to_owned() })?;
-        let lost: Vec<NodeId> = choice.voters.difference(&choice.left).copied().collect();
-        let are_silent = async {
+        let node = choice
+            .survivor
+            .ok_or_else(|| Error::NoMetadataLeader { reason: "no reachable node is a member of the metadata group".to_owned() })?;
+        let lost: Vec<NodeId> = choice.voters.difference(&choice.surviving_voters).copied().collect();
+        let ensure_lost_are_down = async {
             for &node in &lost {
-                if self.is_surely_there(node).await {
-                    let why = "it is there and does not say what it has of the metadata: it is not given up".to_owned();
-                    return Err(Error::PeerFailed { node: node.to_string(), why });
+                if self.is_reachable_with_retries(node).await {
+                    let reason = "the node is running but did not report its metadata status, so it was not removed".to_owned();
+                    return Err(Error::PeerFailed { node: node.to_string(), reason });
                 }
             }
             Ok(())
         };
-        unless_paused(PAUSE, are_silent).await?;
-        let (names, name) = (names(&state, &lost), names(&state, &[node]).concat());
-        tracing::warn!(lost = ?names, node = name, "the lost members of the metadata group are given up");
+        abort_on_pause(PAUSE_THRESHOLD, ensure_lost_are_down).await?;
+        let (names, name) = (node_names(&state, &lost), node_names(&state, &[node]).concat());
+        tracing::warn!(lost = ?names, node = name, "removing lost members of the metadata group");
         let entry = match node == peers.me() {
-            true => self.metadata.go_on_alone(&self.shared.me, &lost).await?,
-            false => ask(peers, node, "recover", serde_json::to_vec(&lost).expect("writing to memory")).await?,
+            true => self.metadata.force_single_voter(&self.context.local_node, &lost).await?,
+            false => call_metadata(peers, node, "recover", serde_json::to_vec(&lost).expect("serializing to memory cannot fail")).await?,
         };
-        self.metadata.led_by(node);
+        self.metadata.set_cached_leader(node);
         self.refresh().await?;
-        Ok(RecoveredMetadata { lost: names, node: name, entry, shards: self.shards_without_majority().await })
+        Ok(RecoveredMetadata { lost: names, node: name, entry, shards: self.shards_without_quorum().await })
     }
 
-    async fn shards_without_majority(&self) -> Vec<u32> {
+    async fn shards_without_quorum(&self) -> Vec<u32> {
         let state = self.metadata.state().clone();
-        let keepers = state.keepers().into_iter().filter(|node| !state.has_given_up(*node));
+        let holders = state.replica_holders().into_iter().filter(|node| !state.is_removed(*node));
         let reached: BTreeMap<NodeId, bool> =
-            join_all(keepers.map(|node| async move { (node, self.in_reach(node).await) })).await.into_iter().collect();
-        without_majority(&state, |node| reached.get(node).copied().unwrap_or(false))
+            join_all(holders.map(|node| async move { (node, self.is_reachable(node).await) })).await.into_iter().collect();
+        find_shards_without_quorum(&state, |node| reached.get(node).copied().unwrap_or(false))
     }
 }
 
-/// The names of nodes, in order.
-fn names(state: &State, nodes: &[NodeId]) -> Vec<String> {
+/// Returns the sorted names of `nodes`.
+fn node_names(state: &ClusterState, nodes: &[NodeId]) -> Vec<String> {
     let name = |id: &NodeId| state.nodes.get(id).map_or_else(|| id.to_string(), |node| node.name.clone());
     let mut names: Vec<String> = nodes.iter().map(name).collect();
     names.sort();
     names
 }
 
-/// The shards of which so few replicas are there that they can decide nothing.
-fn without_majority(state: &State, is_there: impl Fn(&NodeId) -> bool) -> Vec<u32> {
-    let is_lost = |replicas: &[NodeId]| replicas.iter().filter(|node| is_there(node)).count() * 2 <= replicas.len();
+/// Returns the shards that have no quorum of reachable replicas.
+fn find_shards_without_quorum(state: &ClusterState, is_reachable: impl Fn(&NodeId) -> bool) -> Vec<u32> {
+    let is_lost = |replicas: &[NodeId]| replicas.iter().filter(|node| is_reachable(node)).count() * 2 <= replicas.len();
     state.placements.iter().filter(|(_, placement)| is_lost(&placement.replicas)).map(|(shard, _)| shard.0).collect()
 }
 
-/// What a node shows, if that is newer.
-pub(super) async fn shown_by(peers: &Peers, node: NodeId, after: u64) -> Option<Shown> {
+/// Fetches a node's snapshot if it is newer than `after`.
+pub(super) async fn fetch_snapshot(peers: &PeerClient, node: NodeId, after: u64) -> Option<MetadataSnapshot> {
     let path = format!("shown/{after}");
-    tokio::time::timeout(ASK_TIMEOUT, ask(peers, node, &path, Bytes::new())).await.ok()?.ok()?
+    tokio::time::timeout(REQUEST_TIMEOUT, call_metadata(peers, node, &path, Bytes::new())).await.ok()?.ok()?
 }
 
-async fn ask<T: serde::de::DeserializeOwned>(peers: &Peers, node: NodeId, what: &str, body: impl Into<Bytes>) -> Result<T> {
-    let answer = peers.call(node, Lane::Asks, &format!("/peer/v1/metadata/{what}"), body).await?;
-    serde_json::from_slice(&answer).map_err(|e| Error::PeerFailed { node: node.to_string(), why: format!("its answer is none: {e}") })
+async fn call_metadata<T: serde::de::DeserializeOwned>(
+    peers: &PeerClient,
+    node: NodeId,
+    method: &str,
+    body: impl Into<Bytes>,
+) -> Result<T> {
+    let response = peers.call(node, ConnectionClass::Requests, &format!("/peer/v1/metadata/{method}"), body).await?;
+    serde_json::from_slice(&response).map_err(|e| Error::PeerFailed { node: node.to_string(), reason: format!("invalid response: {e}") })
 }
 
-impl Metadata {
-    /// What this node's member says of the group, if it has one.
-    pub(crate) fn leading(&self) -> Leading {
-        let Some(Member { raft, log, .. }) = &self.member else { return Leading::default() };
-        let now = raft.metrics().borrow_watched().clone();
-        Leading {
-            leader: now.current_leader.map(NodeId),
-            term: Term(now.current_term),
+impl MetadataClient {
+    /// Returns the status of the local metadata replica, or the default if there is none.
+    pub(crate) fn local_replica_status(&self) -> ReplicaStatus {
+        let Some(MetadataReplica { raft, log, .. }) = &self.member else { return ReplicaStatus::default() };
+        let metrics = raft.metrics().borrow_watched().clone();
+        ReplicaStatus {
+            leader: metrics.current_leader.map(NodeId),
+            term: Term(metrics.current_term),
             replica: Some(log.replica()),
             voters: raft.voter_ids().map(NodeId).collect(),
             voter_sets: group::voter_sets(&group::membership(raft)),
-            is_named: log.is_named(&group::membership(raft)),
-            last: log.last().map(|last| (last.leader_id.term, last.index)),
-            ..Leading::default()
+            is_in_membership: log.is_in_membership(&group::membership(raft)),
+            last_log_id: log.last().map(|last| (last.leader_id.term, last.index)),
+            ..ReplicaStatus::default()
         }
     }
 
-    /// Makes this node's member the group's only voter; gives the last entry of which anybody in reach knew.
-    pub(crate) async fn go_on_alone(&self, me: &NodeInfo, lost: &[NodeId]) -> Result<u64> {
-        let Member { raft, log, .. } = self.member()?;
-        let failed = |why: String| Error::Stopped { what: log.name().to_owned(), why };
-        let (mut state, next) = self.newest_in_reach().await;
+    /// Makes the local replica the group's only voter. Returns the last entry known to any
+    /// reachable node.
+    pub(crate) async fn force_single_voter(&self, me: &NodeInfo, lost: &[NodeId]) -> Result<u64> {
+        let MetadataReplica { raft, log, .. } = self.member()?;
+        let failed = |reason: String| Error::Stopped { group: log.name().to_owned(), reason };
+        let (mut state, next_index) = self.latest_reachable_state().await;
         let end = log.last().map_or(0, |last| last.index + 1);
-        for entry in log.read_all(next, end).map_err(|e| failed(e.to_string()))? {
+        for entry in log.read_all(next_index, end).map_err(|e| failed(e.to_string()))? {
             if let EntryPayload::Normal(proposal) = &entry.payload
-                && let Content::Metadata(commands) = proposal.content()
+                && let ProposalContent::Metadata(commands) = proposal.content()
             {
                 commands.iter().for_each(|command| drop(state.apply(command)));
             }
         }
         if state.cluster.is_none() {
-            return Err(failed("nothing that was decided is known here".to_owned()));
+            return Err(failed("no committed metadata is available on this node".to_owned()));
         }
-        let next = next.max(end);
-        let member = group::Member { name: me.name.clone(), replica: log.replica(), rpc: me.rpc.clone() };
-        let tell = |vote: Vote, alone| async move {
-            let answer = raft.install_full_snapshot(vote, anew(state, next, lost, vote, alone)).await.map_err(|e| failed(e.to_string()))?;
-            match answer.vote == vote {
+        let next_index = next_index.max(end);
+        let member = group::GroupMember { name: me.name.clone(), replica: log.replica(), rpc: me.rpc.clone() };
+        let install = |vote: Vote, membership| async move {
+            let response = raft
+                .install_full_snapshot(vote, recovery_snapshot(state, next_index, lost, vote, membership))
+                .await
+                .map_err(|e| failed(e.to_string()))?;
+            match response.vote == vote {
                 true => Ok(()),
-                false => Err(failed(format!("its group still goes on: {}", answer.vote))),
+                false => Err(failed(format!("the group is still active: {}", response.vote))),
             }
         };
-        go_on_alone(raft, log, member, Term::default(), tell).await?;
-        Ok(next.saturating_sub(1))
+        force_single_voter(raft, log, member, Term::default(), install).await?;
+        Ok(next_index.saturating_sub(1))
     }
 
-    /// The newest state that a node in reach shows, and one above the last entry that it covers.
-    async fn newest_in_reach(&self) -> (State, u64) {
-        let own = self.shown();
-        let Some(peers) = &self.peers else { return (own.state, own.next) };
-        let known = peers.known().into_iter().filter(|node| !own.state.has_given_up(*node));
-        let shown = join_all(known.map(|node| shown_by(peers, node, own.next))).await;
-        let newest = shown.into_iter().flatten().chain([own]).max_by_key(|shown| shown.next).expect("its own");
-        (newest.state.taken_up(), newest.next)
+    /// Returns the latest state on any reachable node, and the index after the last entry that it
+    /// covers.
+    async fn latest_reachable_state(&self) -> (ClusterState, u64) {
+        let local = self.snapshot();
+        let Some(peers) = &self.peers else { return (local.state, local.next_index) };
+        let known = peers.known_nodes().into_iter().filter(|node| !local.state.is_removed(*node));
+        let snapshots = join_all(known.map(|node| fetch_snapshot(peers, node, local.next_index))).await;
+        let latest = snapshots
+            .into_iter()
+            .flatten()
+            .chain([local])
+            .max_by_key(|snapshot| snapshot.next_index)
+            .expect("the local snapshot is included");
+        (latest.state.after_load(), latest.next_index)
     }
 }
 
-/// What the group begins anew with: a state that covers all entries before `next`, without the nodes that are lost.
-fn anew(mut state: State, next: u64, lost: &[NodeId], vote: Vote, alone: Membership) -> Snapshot {
-    state.go_on_without(lost);
-    let id = Some(log_id(Term(vote.leader_id.term), LogIndex(next + SKIPPED_ENTRIES)));
-    let meta = SnapshotMeta { last_log_id: id, last_membership: StoredMembership::new(id, alone) };
-    Snapshot { snapshot: MetadataMachine::encode(state, &meta).into(), meta }
+/// Builds the snapshot from which the group restarts: `state`, which covers all entries before
+/// `next_index`, with the `lost` nodes removed.
+fn recovery_snapshot(mut state: ClusterState, next_index: u64, lost: &[NodeId], vote: Vote, membership: Membership) -> Snapshot {
+    state.prepare_recovery(lost);
+    let id = Some(log_id(Term(vote.leader_id.term), LogIndex(next_index + SKIPPED_ENTRIES)));
+    let meta = SnapshotMeta { last_log_id: id, last_membership: StoredMembership::new(id, membership) };
+    Snapshot { snapshot: MetadataStateMachine::encode(state, &meta).into(), meta }
 }
 
-/// The same for a node that is stopped, because it does not start without the others: its next start leads the group alone. Nobody else
-/// is asked, neither what they know nor whether they are there: all other members are given up.
-pub async fn recover_stopped(disk: Arc<dyn Disk>, data_dir: &Path) -> Result<RecoveredMetadata> {
+/// Offline variant of [`Cluster::recover_metadata`], for a stopped node that cannot start without
+/// the other members. On its next start, the node is the group's only voter.
+///
+/// No other node is contacted, either for newer state or to check whether it is running. All other
+/// members are removed.
+///
+/// # Errors
+///
+/// Returns [`Error::QuorumNotLost`] if the node is already the only voter, and [`Error::Storage`]
+/// if the directory contains no cluster metadata.
+pub async fn recover_metadata_offline(fs: Arc<dyn FileSystem>, data_dir: &Path) -> Result<RecoveredMetadata> {
     let dir = data_dir.join("meta");
-    let identity = Identity::read(&*disk, data_dir)?;
-    let left = MetadataMachine::left_behind(&disk, &dir)?;
-    let (Some(identity), Some(cluster)) = (identity, left.state.cluster) else {
-        let what = "no metadata of a cluster is here".to_owned();
-        return Err(storage::Error::Corrupt { path: dir, at: 0, what }.into());
+    let identity = Identity::read(&*fs, data_dir)?;
+    let offline = MetadataStateMachine::read_offline(&fs, &dir)?;
+    let (Some(identity), Some(cluster)) = (identity, offline.state.cluster) else {
+        let message = "no cluster metadata found in this directory".to_owned();
+        return Err(storage::Error::Corrupt { path: dir, offset: 0, reason: message }.into());
     };
     let me = identity.node;
-    let lost: Vec<NodeId> = left.membership.voter_ids().map(NodeId).filter(|node| *node != me).collect();
+    let lost: Vec<NodeId> = offline.membership.voter_ids().map(NodeId).filter(|node| *node != me).collect();
     if lost.is_empty() {
-        return Err(Error::NotLost { what: "the metadata".to_owned(), left: 1, of: 1 });
+        return Err(Error::QuorumNotLost { group: "the metadata".to_owned(), reachable: 1, total: 1 });
     }
-    let shards = without_majority(&left.state, |node| !lost.contains(node));
-    let (lost_names, entry) = (names(&left.state, &lost), left.next.saturating_sub(1));
+    let shards = find_shards_without_quorum(&offline.state, |node| !lost.contains(node));
+    let (lost_names, entry) = (node_names(&offline.state, &lost), offline.next_index.saturating_sub(1));
     let recovered = RecoveredMetadata { lost: lost_names, node: identity.name.clone(), entry, shards };
 
-    let replica = founding_replica(cluster, GroupId::Metadata, me);
+    let replica = initial_replica_id(cluster, GroupId::Metadata, me);
     let (first_segment_bytes, max_segment_bytes) = METADATA_SEGMENT_BYTES;
-    let wal = WalOptions { disk: disk.clone(), syncer: Syncer::start(), dir: dir.join("wal"), first_segment_bytes, max_segment_bytes };
-    let told = ToldOfFailures { group: Arc::default(), node: Arc::new(Health::new()) };
-    let mut log = LogStore::open(GroupKind::Metadata, METADATA, wal, (me.0, replica), told)?;
-    let failed = |why: String| Error::Stopped { what: METADATA.to_owned(), why };
-    // Opening it has finished what a crash had interrupted.
-    if let Some(last) = log.log().last().filter(|last| last.index >= left.next) {
-        let why = format!("its log reaches entry {} and could be read before {} only: run the command again", last.index, left.next);
-        return Err(failed(why));
+    let wal = WalOptions { fs: fs.clone(), syncer: Syncer::start(), dir: dir.join("wal"), first_segment_bytes, max_segment_bytes };
+    let health = HealthHandles { group: Arc::default(), node: Arc::new(Health::new()) };
+    let mut log = LogStore::open(GroupKind::Metadata, METADATA_GROUP_NAME, wal, (me.0, replica), health)?;
+    let failed = |reason: String| Error::Stopped { group: METADATA_GROUP_NAME.to_owned(), reason };
+    // Opening the log has completed any operation that a crash interrupted.
+    if let Some(last) = log.log().last().filter(|last| last.index >= offline.next_index) {
+        let reason = format!(
+            "the log ends at entry {}, but only entries before {} could be read: run the command again",
+            last.index, offline.next_index
+        );
+        return Err(failed(reason));
     }
-    let voted = log.read_vote().await.map_err(|e| failed(e.to_string()))?.map_or(0, |vote| vote.leader_id.term);
+    let vote_term = log.read_vote().await.map_err(|e| failed(e.to_string()))?.map_or(0, |vote| vote.leader_id.term);
     let last = log.log().last().map_or(0, |last| last.leader_id.term);
-    let vote = Vote::new_committed(voted.max(last) + 1, NOBODY);
-    let rpc = left.state.nodes.get(&me).map(|node| node.rpc.clone()).unwrap_or_default();
-    let member = group::Member { name: identity.name, replica, rpc };
-    let alone = Membership::new(vec![BTreeSet::from([me.0])], BTreeMap::from([(me.0, member)])).map_err(|e| failed(e.to_string()))?;
-    // No state is of a later term than the vote: after a crash between the two this is done again.
+    let vote = Vote::new_committed(vote_term.max(last) + 1, PLACEHOLDER_NODE_ID);
+    let rpc = offline.state.nodes.get(&me).map(|node| node.rpc.clone()).unwrap_or_default();
+    let member = group::GroupMember { name: identity.name, replica, rpc };
+    let membership = Membership::new(vec![BTreeSet::from([me.0])], BTreeMap::from([(me.0, member)])).map_err(|e| failed(e.to_string()))?;
+    // Save the vote first, so that the snapshot's term never exceeds it. After a crash between the
+    // two steps, the command is run again.
     log.log().save_vote(&vote).map_err(|e| failed(e.to_string()))?;
-    let snapshot = anew(left.state, left.next, &lost, vote, alone);
-    state_file::save(&*disk, &dir.join("snapshot"), StateFile::Metadata, &snapshot.snapshot)?;
+    let snapshot = recovery_snapshot(offline.state, offline.next_index, &lost, vote, membership);
+    state_file::save(&*fs, &dir.join("snapshot"), StateFileKind::Metadata, &snapshot.snapshot)?;
     Ok(recovered)
 }

@@ -1,7 +1,8 @@
-//! Asks how far the group is once for all who want to know at the same time.
+//! A read barrier that shares one read-index request among concurrent callers.
 //!
-//! What a node does not know may have been decided elsewhere a moment ago, so each line and question that does not fit what it knows
-//! costs a question to the leader. They may come by the thousand: however many wait, one question is on its way.
+//! An unknown name may just have been committed elsewhere, so every line or query that does not
+//! match the local state requires a request to the leader. Thousands may arrive at once, but only
+//! one request is in flight at a time.
 
 use std::future::Future;
 use std::time::Instant;
@@ -10,34 +11,35 @@ use tokio::sync::Mutex;
 
 use crate::{Error, Result};
 
-/// The last question that was answered or given up.
+/// Coalesces concurrent requests by remembering the last completed one.
 #[derive(Default)]
-pub(super) struct Refreshes {
-    last: Mutex<Option<Refreshed>>,
+pub(super) struct ReadBarrier {
+    last: Mutex<Option<CompletedRequest>>,
 }
 
-struct Refreshed {
-    /// Whoever called before this may take it for an answer.
-    before: Instant,
-    failed: Option<Error>,
+struct CompletedRequest {
+    /// Callers that arrived before this time may reuse the result.
+    valid_before: Instant,
+    error: Option<Error>,
 }
 
-impl Refreshes {
-    /// Returns when an `ask` that began after this call has succeeded, one's own or another's, or when one has failed since.
-    pub(super) async fn since_now(&self, ask: impl Future<Output = Result<()>>) -> Result<()> {
-        let called = Instant::now();
+impl ReadBarrier {
+    /// Waits until a `request` that started after this call has succeeded, or until any request has
+    /// failed since this call. The request may be another caller's.
+    pub(super) async fn wait(&self, request: impl Future<Output = Result<()>>) -> Result<()> {
+        let called_at = Instant::now();
         let mut last = self.last.lock().await;
-        if let Some(last) = last.as_ref().filter(|last| called < last.before) {
-            return last.failed.as_ref().map_or(Ok(()), |error| Err(error.again()));
+        if let Some(last) = last.as_ref().filter(|last| called_at < last.valid_before) {
+            return last.error.as_ref().map_or(Ok(()), |error| Err(error.duplicate()));
         }
-        let began = Instant::now();
-        let done = ask.await;
-        let (before, failed) = match &done {
-            Ok(()) => (began, None),
-            Err(error) => (Instant::now(), Some(error.again())),
+        let started = Instant::now();
+        let result = request.await;
+        let (valid_before, error) = match &result {
+            Ok(()) => (started, None),
+            Err(error) => (Instant::now(), Some(error.duplicate())),
         };
-        *last = Some(Refreshed { before, failed });
-        done
+        *last = Some(CompletedRequest { valid_before, error });
+        result
     }
 }
 
@@ -49,30 +51,32 @@ mod tests {
 
     use super::*;
 
-    /// How many questions it takes to tell a thousand who ask together, of which these fail.
-    async fn asked_for_all(fails: fn(usize) -> bool) -> (usize, usize) {
-        let (refreshes, asked) = (Refreshes::default(), AtomicUsize::new(0));
-        let ask = || {
-            refreshes.since_now(async {
+    /// Runs a thousand concurrent callers, and returns the number of requests sent and of callers
+    /// that failed. `fails` selects the failing requests.
+    async fn run_callers(fails: fn(usize) -> bool) -> (usize, usize) {
+        let (barrier, request_count) = (ReadBarrier::default(), AtomicUsize::new(0));
+        let request = || {
+            barrier.wait(async {
                 tokio::task::yield_now().await;
-                match fails(asked.fetch_add(1, Relaxed)) {
-                    true => Err(Error::NoMetadataLeader { why: "nobody leads it".to_owned() }),
+                match fails(request_count.fetch_add(1, Relaxed)) {
+                    true => Err(Error::NoMetadataLeader { reason: "no leader is elected".to_owned() }),
                     false => Ok(()),
                 }
             })
         };
-        let answers = join_all((0..1_000).map(|_| ask())).await;
-        let asked_together = asked.load(Relaxed);
-        let _ = ask().await;
-        assert_eq!(asked.load(Relaxed), asked_together + 1, "an older answer was taken");
-        (asked_together, answers.iter().filter(|answer| answer.is_err()).count())
+        let results = join_all((0..1_000).map(|_| request())).await;
+        let shared_count = request_count.load(Relaxed);
+        let _ = request().await;
+        assert_eq!(request_count.load(Relaxed), shared_count + 1, "a stale result was reused");
+        (shared_count, results.iter().filter(|result| result.is_err()).count())
     }
 
     #[tokio::test]
-    async fn those_who_wait_together_ask_once_and_never_take_an_older_answer() {
-        // The first had begun before the others called. That it fails is news for them all the same.
-        assert_eq!(asked_for_all(|_| false).await, (2, 0));
-        assert_eq!(asked_for_all(|_| true).await, (1, 1_000));
-        assert_eq!(asked_for_all(|n| n == 1).await, (2, 999));
+    async fn concurrent_callers_share_a_request_and_never_reuse_an_older_result() {
+        // The first request started before the other calls. Its success cannot be reused by them,
+        // but its failure can.
+        assert_eq!(run_callers(|_| false).await, (2, 0));
+        assert_eq!(run_callers(|_| true).await, (1, 1_000));
+        assert_eq!(run_callers(|n| n == 1).await, (2, 999));
     }
 }

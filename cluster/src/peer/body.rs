@@ -1,4 +1,4 @@
-//! Bodies between nodes that are sent and read whole.
+//! Helpers for peer RPC bodies that are sent and read in one piece.
 
 use std::io;
 
@@ -7,21 +7,21 @@ use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::{Body as _, Incoming};
 
-/// A body between nodes.
+/// The body of a peer request or response.
 pub type PeerBody = UnsyncBoxBody<Bytes, io::Error>;
 
-/// A body of these bytes.
-pub fn whole(bytes: impl Into<Bytes>) -> PeerBody {
+/// Creates a body that contains `bytes`.
+pub fn full_body(bytes: impl Into<Bytes>) -> PeerBody {
     Full::new(bytes.into()).map_err(|never| match never {}).boxed_unsync()
 }
 
-/// All of a body of HTTP/2. An error where it has more than `limit` bytes, or breaks off.
+/// Reads an HTTP/2 body to its end. Fails if it exceeds `limit` bytes or is truncated.
 pub async fn read_to_end(mut body: Incoming, limit: usize) -> io::Result<Bytes> {
-    let read = Limited::new(&mut body, limit).collect().await.map_err(io::Error::other)?;
-    // hyper ends a body without an error where its stream or connection ends with the reason NO_ERROR, which is also the reason that it
-    // gives for a ping without an answer.
+    let collected = Limited::new(&mut body, limit).collect().await.map_err(io::Error::other)?;
+    // hyper ends a body without an error when its stream or connection closes with NO_ERROR, which
+    // is also the code that it uses for a ping timeout.
     match body.is_end_stream() {
-        true => Ok(read.to_bytes()),
-        false => Err(io::Error::new(io::ErrorKind::ConnectionReset, "the body broke off")),
+        true => Ok(collected.to_bytes()),
+        false => Err(io::Error::new(io::ErrorKind::ConnectionReset, "body was truncated")),
     }
 }

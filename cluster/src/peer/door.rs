@@ -1,18 +1,24 @@
-//! The door for peers: who may speak, and what is asked under `/peer/v1`.
+//! Authentication and routing of peer requests under `/peer/v1`.
 //!
-//! It answers from the moment the node starts, because nodes must find each other before any of them is ready; what
-//! needs more than that is refused until it is there. The program owns the port and hands each request in.
+//! The server responds as soon as the node starts, because nodes must discover each other before
+//! any of them is ready. Requests that need a component are rejected until it has started. The
+//! binary owns the port and passes each request in.
 //!
 //! ```text
-//! /peer/v1/hello, found, begin, release, join          bootstrap.rs
-//! /peer/v1/alive                                       nothing: it answers; "rests": and wants to lead nothing (members.rs)
-//! /peer/v1/metadata/{decide, read, voters, after/N, member, shown/N, recover}  metadata/
-//! /peer/v1/raft/GROUP/{append, stream, vote, pre-vote, snapshot, transfer}    raft.rs, network.rs
-//! /peer/v1/raft/GROUP/voted                            leadership.rs
-//! /peer/v1/raft/GROUP/WHAT/REPLICA                     the same of this replica and no other
-//! /peer/v1/shards/N/{write, propose, flush, compact, fetch, snapshot, file, leader, recover}   forward/, files.rs, recover/
-//! /peer/v1/clock                                       what time it is there (cutoffs.rs)
-//! /peer/v1/status                                      figures for the system tables
+//! hello, found, begin, release, join               discovery
+//! alive                                            liveness; the body "rests" means cordoned
+//! metadata/{decide, read, voters, after/N}         metadata
+//! metadata/{member, shown/N, recover}              recovery::metadata
+//! raft/GROUP/{append, stream, vote, pre-vote}      rpc_server::raft, raft::network
+//! raft/GROUP/{snapshot, transfer}                  rpc_server::raft, raft::network
+//! raft/GROUP/voted                                 raft::read_index
+//! raft/GROUP/METHOD/REPLICA                        the same, for one specific replica
+//! shards/N/{write, propose, leader}                routing
+//! shards/N/{flush, compact}                        maintenance
+//! shards/N/{fetch, snapshot, file}                 replica::file_transfer
+//! shards/N/recover                                 recovery::shard
+//! clock                                            the node's time (controller::retention)
+//! status                                           statistics for the system tables
 //! ```
 
 use std::fmt;
@@ -30,273 +36,283 @@ use model::{NodeId, ReplicaId, ShardId};
 use parking_lot::Mutex;
 use subtle::ConstantTimeEq;
 
-use super::switchboard::Switchboard;
+use super::switchboard::PeerHandlers;
 use crate::group::GroupId;
-use crate::metadata::news::Listener;
+use crate::metadata::news::DeltaFormat;
 use crate::peer::{
-    CLUSTER_HEADER, FORMAT_HEADER, NODE_HEADER, PEER_FORMAT, PeerBody, PeerSecurity, TO_HEADER, WRONG_SECRET, raft, refusal, whole,
+    CLUSTER_HEADER, FORMAT_HEADER, NODE_HEADER, PEER_FORMAT, PeerBody, PeerSecurity, TO_HEADER, WRONG_SECRET, full_body, raft, refusal,
 };
-use crate::placement::members::RESTS;
-use crate::upkeep::Chore;
+use crate::placement::members::CORDONED_RESPONSE;
+use crate::upkeep::MaintenanceJob;
 use crate::{Error, Result, trace};
 
-/// Bodies that are read whole are at most so long: an entry and what surrounds it, or a snapshot's list of files.
+/// Maximum size of a request body that is read into memory: an entry with its framing, or a
+/// snapshot's file list.
 const MAX_BODY_BYTES: usize = 256 << 20;
-/// Between two words about those who are refused.
-const TELL_AGAIN: Duration = Duration::from_secs(60);
-/// A door that nobody comes to for so long cannot be reached.
-const OUT_OF_REACH_AFTER: Duration = Duration::from_secs(5);
+/// Minimum interval between log messages about rejected peers.
+const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(60);
+/// A server without any connection for this long is considered unreachable.
+const UNREACHABLE_AFTER: Duration = Duration::from_secs(5);
 
-/// Who asks.
+/// The authenticated sender of a peer request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Asker {
-    /// Its node's number.
+pub struct PeerIdentity {
+    /// The sender's node id.
     pub node: NodeId,
 }
 
-/// Answers peers.
-pub struct PeerDoor {
+/// Authenticates and serves requests from peers.
+pub struct PeerServer {
     security: PeerSecurity,
-    switchboard: OnceLock<Arc<Switchboard>>,
-    /// When the log was last told of somebody who is refused.
-    told: Mutex<Option<Instant>>,
-    /// How many connections lead here, and when the last one has ended.
+    handlers: OnceLock<Arc<PeerHandlers>>,
+    /// The time of the last log message about a rejected peer.
+    last_rejection_log: Mutex<Option<Instant>>,
+    /// The number of open connections, and the time at which the last one closed.
     connections: Mutex<(usize, Instant)>,
 }
 
-/// A connection to a door, which counts until this is dropped.
-pub(super) struct Connection(Arc<PeerDoor>);
+/// Counts an inbound connection until dropped.
+pub(super) struct ConnectionGuard(Arc<PeerServer>);
 
-impl Drop for Connection {
+impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         let mut connections = self.0.connections.lock();
         *connections = (connections.0 - 1, Instant::now());
     }
 }
 
-impl fmt::Debug for PeerDoor {
+impl fmt::Debug for PeerServer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("PeerDoor").field("security", &self.security).finish_non_exhaustive()
     }
 }
 
-impl PeerDoor {
-    /// A door that knows the secret but answers nothing yet.
-    pub fn new(security: PeerSecurity) -> Arc<PeerDoor> {
-        Arc::new(PeerDoor { security, switchboard: OnceLock::new(), told: Mutex::default(), connections: Mutex::new((0, Instant::now())) })
+impl PeerServer {
+    /// Creates a server that can authenticate requests but has no handlers yet.
+    pub fn new(security: PeerSecurity) -> Arc<PeerServer> {
+        Arc::new(PeerServer {
+            security,
+            handlers: OnceLock::new(),
+            last_rejection_log: Mutex::default(),
+            connections: Mutex::new((0, Instant::now())),
+        })
     }
 
-    pub(super) fn note_connection(self: &Arc<PeerDoor>) -> Connection {
+    pub(super) fn track_connection(self: &Arc<PeerServer>) -> ConnectionGuard {
         self.connections.lock().0 += 1;
-        Connection(self.clone())
+        ConnectionGuard(self.clone())
     }
 
-    /// Whether nobody has been connected for a while. Whoever follows this node keeps a connection (`group/dead_leaders.rs`), if he can.
-    pub(crate) fn is_out_of_reach(&self) -> bool {
+    /// Returns whether there has been no inbound connection for a while. Every follower of this
+    /// node maintains one if it can (`controller::failure_detector`).
+    pub(crate) fn is_unreachable(&self) -> bool {
         let (connections, since) = *self.connections.lock();
-        connections == 0 && since.elapsed() >= OUT_OF_REACH_AFTER
+        connections == 0 && since.elapsed() >= UNREACHABLE_AFTER
     }
 
     pub(crate) fn security(&self) -> &PeerSecurity {
         &self.security
     }
 
-    pub(crate) fn open(&self, switchboard: Arc<Switchboard>) {
-        assert!(self.switchboard.set(switchboard).is_ok(), "a door belongs to one node");
+    pub(crate) fn set_handlers(&self, handlers: Arc<PeerHandlers>) {
+        assert!(self.handlers.set(handlers).is_ok(), "a peer server belongs to a single node");
     }
 
-    /// Whether a request comes from a peer of this cluster; the refusal if not.
-    // The answer is as large as answers are.
+    /// Checks that a request comes from a peer of this cluster and is addressed to this node. On
+    /// failure, returns the response to send.
+    // The error is a complete HTTP response.
     #[expect(clippy::result_large_err)]
-    pub fn admit(&self, headers: &HeaderMap) -> std::result::Result<Asker, Response<PeerBody>> {
-        let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
-        if !self.is_trusted(headers) {
-            self.tell_of_stranger(text(NODE_HEADER).and_then(|n| n.parse().ok()).map(NodeId));
-            return Err(answer(StatusCode::UNAUTHORIZED, WRONG_SECRET));
+    pub fn authenticate(&self, headers: &HeaderMap) -> std::result::Result<PeerIdentity, Response<PeerBody>> {
+        let header_str = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
+        if !self.has_valid_secret(headers) {
+            self.log_invalid_secret(header_str(NODE_HEADER).and_then(|n| n.parse().ok()).map(NodeId));
+            return Err(status_response(StatusCode::UNAUTHORIZED, WRONG_SECRET));
         }
-        match text(FORMAT_HEADER) {
+        match header_str(FORMAT_HEADER) {
             Some(PEER_FORMAT) => {}
-            found => {
-                let found = found.unwrap_or("none");
-                let why =
-                    format!("this node speaks format {PEER_FORMAT} to its peers, the request has format {found}: start a newer alluvium");
-                return Err(answer(StatusCode::BAD_REQUEST, why));
+            version => {
+                let version = version.unwrap_or("none");
+                let message = format!("unsupported peer protocol version {version} (this node uses {PEER_FORMAT}): upgrade alluvium");
+                return Err(status_response(StatusCode::BAD_REQUEST, message));
             }
         }
-        let Some(node) = text(NODE_HEADER).and_then(|n| n.parse().ok()).map(NodeId) else {
-            return Err(answer(StatusCode::BAD_REQUEST, "the request does not say which node asks"));
+        let Some(node) = header_str(NODE_HEADER).and_then(|n| n.parse().ok()).map(NodeId) else {
+            return Err(status_response(StatusCode::BAD_REQUEST, "missing or invalid sender node id"));
         };
-        let me = self.switchboard.get().map(|s| s.peers().me());
-        if let (Some(me), Some(meant)) = (me, text(TO_HEADER).and_then(|n| n.parse().ok()).map(NodeId))
-            && me != meant
+        let me = self.handlers.get().map(|s| s.peers().me());
+        if let (Some(me), Some(target)) = (me, header_str(TO_HEADER).and_then(|n| n.parse().ok()).map(NodeId))
+            && me != target
         {
-            // No answer of the node that was meant: who asked looks for it elsewhere.
-            return Err(answer(StatusCode::MISDIRECTED_REQUEST, format!("this is node {me}, not node {meant}")));
+            // The request is for a different node, which the sender must look for elsewhere.
+            return Err(status_response(StatusCode::MISDIRECTED_REQUEST, format!("this is node {me}, not node {target}")));
         }
-        let theirs = text(CLUSTER_HEADER).and_then(|c| u128::from_str_radix(c, 16).ok());
-        let ours = self.switchboard.get().and_then(|s| s.introduction.cluster());
-        match (ours, theirs) {
-            (Some(ours), Some(theirs)) if ours != theirs => {
-                let why = format!("node {node} is of cluster {theirs:032x}, this one of {ours:032x}");
-                Err(refused(&Error::OtherCluster { why }))
+        let peer_cluster = header_str(CLUSTER_HEADER).and_then(|c| u128::from_str_radix(c, 16).ok());
+        let own_cluster = self.handlers.get().and_then(|s| s.discovery.cluster());
+        match (own_cluster, peer_cluster) {
+            (Some(own_cluster), Some(peer_cluster)) if own_cluster != peer_cluster => {
+                let message = format!(
+                    "cluster mismatch: node {node} belongs to cluster {peer_cluster:032x}, this node to cluster {own_cluster:032x}"
+                );
+                Err(error_response(&Error::ClusterMismatch { reason: message }))
             }
-            _ => Ok(Asker { node }),
+            _ => Ok(PeerIdentity { node }),
         }
     }
 
-    /// Whether a request shows the cluster's secret, if there is one.
-    pub(super) fn is_trusted(&self, headers: &HeaderMap) -> bool {
+    /// Returns whether a request carries the cluster secret, or no secret is configured.
+    pub(super) fn has_valid_secret(&self, headers: &HeaderMap) -> bool {
         let Some(secret) = &self.security.secret else { return true };
-        let given = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()?.strip_prefix("Bearer "));
-        // Not telling by the time it takes where the first difference is.
-        given.is_some_and(|given| given.as_bytes().ct_eq(secret.as_bytes()).into())
+        let presented = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()?.strip_prefix("Bearer "));
+        // Compare in constant time.
+        presented.is_some_and(|presented| presented.as_bytes().ct_eq(secret.as_bytes()).into())
     }
 
-    /// Somebody who does not know the secret may be a node that was given another one.
-    fn tell_of_stranger(&self, node: Option<NodeId>) {
-        if !self.may_tell() {
+    /// Logs a request with a wrong secret, since it may come from a misconfigured node.
+    fn log_invalid_secret(&self, node: Option<NodeId>) {
+        if !self.should_log_rejection() {
             return;
         }
-        let name = |node: NodeId| Some(self.switchboard.get()?.metadata().ok()?.state().nodes.get(&node)?.name.clone());
-        let who = node.map_or_else(|| "somebody".to_owned(), |node| format!("node {}", name(node).unwrap_or_else(|| node.to_string())));
-        tracing::warn!("{who} asks as a peer and is refused: {WRONG_SECRET}");
+        let name = |node: NodeId| Some(self.handlers.get()?.metadata().ok()?.state().nodes.get(&node)?.name.clone());
+        let sender =
+            node.map_or_else(|| "an unknown client".to_owned(), |node| format!("node {}", name(node).unwrap_or_else(|| node.to_string())));
+        tracing::warn!("rejected peer request from {sender}: {WRONG_SECRET}");
     }
 
-    /// Whether the log may be told now of somebody who is refused; it is taken for told then.
-    pub(super) fn may_tell(&self) -> bool {
-        let mut told = self.told.lock();
-        let is_time = told.is_none_or(|at| at.elapsed() >= TELL_AGAIN);
-        if is_time {
-            *told = Some(Instant::now());
+    /// Returns whether a rejection may be logged now, and if so, restarts the rate-limit interval.
+    pub(super) fn should_log_rejection(&self) -> bool {
+        let mut last_rejection_log = self.last_rejection_log.lock();
+        let is_due = last_rejection_log.is_none_or(|at| at.elapsed() >= REJECTION_LOG_INTERVAL);
+        if is_due {
+            *last_rejection_log = Some(Instant::now());
         }
-        is_time
+        is_due
     }
 
-    /// Answers one request.
-    pub fn answer(&self, request: Request<Incoming>) -> BoxFuture<'_, Response<PeerBody>> {
-        // Boxed, so that it is compiled once: see `Cluster::start`.
-        Box::pin(self.admit_and_route(request))
+    /// Serves one request.
+    pub fn handle(&self, request: Request<Incoming>) -> BoxFuture<'_, Response<PeerBody>> {
+        // Boxed so that it is compiled only once; see `Cluster::start`.
+        Box::pin(self.authenticate_and_route(request))
     }
 
-    async fn admit_and_route(&self, request: Request<Incoming>) -> Response<PeerBody> {
-        let asker = match self.admit(request.headers()) {
-            Ok(asker) => asker,
-            Err(refusal) => return refusal,
+    async fn authenticate_and_route(&self, request: Request<Incoming>) -> Response<PeerBody> {
+        let peer = match self.authenticate(request.headers()) {
+            Ok(peer) => peer,
+            Err(rejection) => return rejection,
         };
-        let Some(switchboard) = self.switchboard.get() else { return refused(&Error::ShuttingDown) };
+        let Some(handlers) = self.handlers.get() else { return error_response(&Error::ShuttingDown) };
         let (trace, path) = (request.headers().get(trace::TRACEPARENT).cloned(), request.uri().path().to_owned());
-        match trace::continued(trace, &path, route(switchboard, asker, request)).await {
+        match trace::trace_peer_request(trace, &path, route(handlers, peer, request)).await {
             Ok(response) => response,
-            Err(error) => refused(&error),
+            Err(error) => error_response(&error),
         }
     }
 }
 
-pub(super) fn answer(status: StatusCode, why: impl Into<Bytes>) -> Response<PeerBody> {
-    Response::builder().status(status).body(whole(why)).expect("a status and a body")
+pub(super) fn status_response(status: StatusCode, body: impl Into<Bytes>) -> Response<PeerBody> {
+    Response::builder().status(status).body(full_body(body)).expect("a status and a body form a valid response")
 }
 
-fn refused(error: &Error) -> Response<PeerBody> {
-    answer(StatusCode::SERVICE_UNAVAILABLE, refusal::encode(error))
+fn error_response(error: &Error) -> Response<PeerBody> {
+    status_response(StatusCode::SERVICE_UNAVAILABLE, refusal::encode(error))
 }
 
-pub(super) fn done(body: impl Into<Bytes>) -> Result<Response<PeerBody>> {
-    Ok(answer(StatusCode::OK, body))
+pub(super) fn ok_response(body: impl Into<Bytes>) -> Result<Response<PeerBody>> {
+    Ok(status_response(StatusCode::OK, body))
 }
 
-/// A text that may be long, as it comes.
-fn pieces(text: Vec<Bytes>) -> Result<Response<PeerBody>> {
-    let frames = text.into_iter().map(|piece| Ok::<_, io::Error>(Frame::data(piece)));
+/// Returns a response that streams a potentially large body in chunks.
+fn chunked_response(chunks: Vec<Bytes>) -> Result<Response<PeerBody>> {
+    let frames = chunks.into_iter().map(|chunk| Ok::<_, io::Error>(Frame::data(chunk)));
     Ok(Response::new(StreamBody::new(stream::iter(frames)).boxed_unsync()))
 }
 
-fn json(value: &impl serde::Serialize) -> Result<Response<PeerBody>> {
-    done(serde_json::to_vec(value).expect("writing to memory"))
+fn json_response(value: &impl serde::Serialize) -> Result<Response<PeerBody>> {
+    ok_response(serde_json::to_vec(value).expect("serializing to memory cannot fail"))
 }
 
-async fn route(switchboard: &Arc<Switchboard>, asker: Asker, request: Request<Incoming>) -> Result<Response<PeerBody>> {
-    let (path, listener) = (request.uri().path().to_owned(), Listener::of(request.uri().query()));
+async fn route(handlers: &Arc<PeerHandlers>, peer: PeerIdentity, request: Request<Incoming>) -> Result<Response<PeerBody>> {
+    let (path, format) = (request.uri().path().to_owned(), DeltaFormat::from_query(request.uri().query()));
     let Some(path) = path.strip_prefix("/peer/v1/") else {
-        return Ok(answer(StatusCode::NOT_FOUND, "nothing is asked of peers here"));
+        return Ok(status_response(StatusCode::NOT_FOUND, "unknown peer endpoint"));
     };
     let segments: Vec<&str> = path.splitn(4, '/').collect();
     let body = request.into_body();
     match segments.as_slice() {
-        ["hello"] => json(&switchboard.hello(&read_json(asker, body).await?)?),
-        ["alive"] => done(if switchboard.cluster().is_ok_and(|cluster| cluster.rests()) { RESTS } else { "" }),
+        ["hello"] => json_response(&handlers.handle_hello(&read_json(peer, body).await?)?),
+        ["alive"] => ok_response(if handlers.cluster().is_ok_and(|cluster| cluster.is_cordoned()) { CORDONED_RESPONSE } else { "" }),
         ["found"] => {
-            switchboard.introduction.promise(&read_json(asker, body).await?)?;
-            done("")
+            handlers.discovery.promise(&read_json(peer, body).await?)?;
+            ok_response("")
         }
         ["begin"] => {
-            switchboard.introduction.begin(&read_json(asker, body).await?)?;
-            done("")
+            handlers.discovery.commit_bootstrap(&read_json(peer, body).await?)?;
+            ok_response("")
         }
         ["release"] => {
-            switchboard.introduction.release(&read_json(asker, body).await?)?;
-            done("")
+            handlers.discovery.release_promise(&read_json(peer, body).await?)?;
+            ok_response("")
         }
-        ["join"] => pieces(switchboard.take_in(read_json(asker, body).await?).await?),
-        ["metadata", "decide"] => json(&switchboard.metadata()?.decide_for_peer(&read(asker, body).await?).await?),
-        ["metadata", "read"] => done(switchboard.metadata()?.read_for_peer().await?.to_string()),
-        ["metadata", "voters"] => json(&switchboard.metadata()?.voters_for_peer().await?),
-        ["metadata", "after", next] => {
-            let next = next.parse().map_err(|_| unreadable(asker, "no number of an entry"))?;
-            pieces(switchboard.metadata()?.news_for_peer(next, listener).await?)
+        ["join"] => chunked_response(handlers.handle_join(read_json(peer, body).await?).await?),
+        ["metadata", "decide"] => json_response(&handlers.metadata()?.handle_propose(&read_body(peer, body).await?).await?),
+        ["metadata", "read"] => ok_response(handlers.metadata()?.handle_read_index().await?.to_string()),
+        ["metadata", "voters"] => json_response(&handlers.metadata()?.handle_voters().await?),
+        ["metadata", "after", index] => {
+            let index = index.parse().map_err(|_| malformed_request(peer, "invalid log index"))?;
+            chunked_response(handlers.metadata()?.handle_watch(index, format).await?)
         }
-        ["metadata", "member"] => json(&switchboard.metadata()?.leading()),
-        ["metadata", "shown", next] => {
-            let next = next.parse().map_err(|_| unreadable(asker, "no number of an entry"))?;
-            done(switchboard.metadata()?.shown_after(next).await?.unwrap_or_else(|| Bytes::from_static(b"null")))
+        ["metadata", "member"] => json_response(&handlers.metadata()?.local_replica_status()),
+        ["metadata", "shown", index] => {
+            let index = index.parse().map_err(|_| malformed_request(peer, "invalid log index"))?;
+            ok_response(handlers.metadata()?.encoded_snapshot_after(index).await?.unwrap_or_else(|| Bytes::from_static(b"null")))
         }
         ["metadata", "recover"] => {
-            let lost: Vec<NodeId> = read_json(asker, body).await?;
-            json(&switchboard.metadata()?.go_on_alone(switchboard.introduction.me(), &lost).await?)
+            let lost: Vec<NodeId> = read_json(peer, body).await?;
+            json_response(&handlers.metadata()?.force_single_voter(handlers.discovery.local_node(), &lost).await?)
         }
-        ["raft", group, what, only @ ..] => {
-            let group: GroupId = group.parse().map_err(|_| unreadable(asker, "no group"))?;
-            let only = only.first().map(|only| u128::from_str_radix(only, 16).map(ReplicaId)).transpose();
-            let only = only.map_err(|_| unreadable(asker, "no number of a replica"))?;
-            raft::route(switchboard, asker, group, only, what, body).await
+        ["raft", group, method, replica @ ..] => {
+            let group: GroupId = group.parse().map_err(|_| malformed_request(peer, "invalid group id"))?;
+            let replica = replica.first().map(|replica| u128::from_str_radix(replica, 16).map(ReplicaId)).transpose();
+            let replica = replica.map_err(|_| malformed_request(peer, "invalid replica id"))?;
+            raft::route(handlers, peer, group, replica, method, body).await
         }
-        ["shards", shard, what, rest @ ..] => {
-            let shard = ShardId(shard.parse().map_err(|_| unreadable(asker, "no shard"))?);
-            let cluster = switchboard.cluster()?;
-            match (*what, rest) {
-                ("write", []) => done(cluster.write_for_peer(shard, read(asker, body).await?).await?),
-                ("propose", []) => done(cluster.propose_for_peer(shard, read(asker, body).await?).await?),
-                ("flush", []) => done(cluster.upkeep_for_peer(shard, Chore::Flush, &read(asker, body).await?).await?),
-                ("compact", []) => done(cluster.upkeep_for_peer(shard, Chore::Compact, &read(asker, body).await?).await?),
-                ("fetch", []) => done(cluster.fetch_for_peer(shard, asker.node, &read(asker, body).await?).await?),
-                ("snapshot", []) => done(cluster.snapshot_for_peer(shard).await?),
+        ["shards", shard, method, rest @ ..] => {
+            let shard = ShardId(shard.parse().map_err(|_| malformed_request(peer, "invalid shard id"))?);
+            let cluster = handlers.cluster()?;
+            match (*method, rest) {
+                ("write", []) => ok_response(cluster.handle_write(shard, read_body(peer, body).await?).await?),
+                ("propose", []) => ok_response(cluster.handle_propose(shard, read_body(peer, body).await?).await?),
+                ("flush", []) => ok_response(cluster.handle_job(shard, MaintenanceJob::Flush, &read_body(peer, body).await?).await?),
+                ("compact", []) => ok_response(cluster.handle_job(shard, MaintenanceJob::Compact, &read_body(peer, body).await?).await?),
+                ("fetch", []) => ok_response(cluster.handle_fetch_files(shard, peer.node, &read_body(peer, body).await?).await?),
+                ("snapshot", []) => ok_response(cluster.handle_get_snapshot(shard).await?),
                 ("recover", []) => {
-                    // An older program says no term.
-                    let newest = serde_json::from_slice(&read(asker, body).await?).unwrap_or_default();
-                    done(cluster.recover_for_peer(shard, newest).await?)
+                    // Older versions send no term.
+                    let latest_term = serde_json::from_slice(&read_body(peer, body).await?).unwrap_or_default();
+                    ok_response(cluster.recover_local_replica(shard, latest_term).await?)
                 }
-                ("leader", []) => json(&cluster.leading(shard).await?),
+                ("leader", []) => json_response(&cluster.local_replica_status(shard).await?),
                 ("file", []) => {
-                    let path = read(asker, body).await?;
-                    let path = std::str::from_utf8(&path).map_err(|e| unreadable(asker, e))?;
-                    Ok(Response::new(cluster.file_for_peer(shard, path)?))
+                    let path = read_body(peer, body).await?;
+                    let path = std::str::from_utf8(&path).map_err(|e| malformed_request(peer, e))?;
+                    Ok(Response::new(cluster.handle_get_file(shard, path)?))
                 }
-                _ => Ok(answer(StatusCode::NOT_FOUND, "a shard is not asked that")),
+                _ => Ok(status_response(StatusCode::NOT_FOUND, "unknown shard endpoint")),
             }
         }
-        ["clock"] => done(switchboard.cluster()?.cutoffs.own_time().0.to_string()),
-        ["status"] => json(&switchboard.cluster()?.status_for_peer(&read(asker, body).await?).await?),
-        _ => Ok(answer(StatusCode::NOT_FOUND, "peers are not asked that")),
+        ["clock"] => ok_response(handlers.cluster()?.retention.local_time().0.to_string()),
+        ["status"] => json_response(&handlers.cluster()?.handle_status(&read_body(peer, body).await?).await?),
+        _ => Ok(status_response(StatusCode::NOT_FOUND, "unknown peer endpoint")),
     }
 }
 
-pub(super) fn unreadable(asker: Asker, what: impl ToString) -> Error {
-    Error::PeerFailed { node: format!("node {}", asker.node), why: format!("what it asks cannot be read: {}", what.to_string()) }
+pub(super) fn malformed_request(peer: PeerIdentity, detail: impl ToString) -> Error {
+    Error::PeerFailed { node: format!("node {}", peer.node), reason: format!("malformed request: {}", detail.to_string()) }
 }
 
-pub(super) async fn read(asker: Asker, body: Incoming) -> Result<Bytes> {
-    super::read_to_end(body, MAX_BODY_BYTES).await.map_err(|e| unreadable(asker, e))
+pub(super) async fn read_body(peer: PeerIdentity, body: Incoming) -> Result<Bytes> {
+    super::read_to_end(body, MAX_BODY_BYTES).await.map_err(|e| malformed_request(peer, e))
 }
 
-async fn read_json<T: serde::de::DeserializeOwned>(asker: Asker, body: Incoming) -> Result<T> {
-    serde_json::from_slice(&read(asker, body).await?).map_err(|e| unreadable(asker, e))
+async fn read_json<T: serde::de::DeserializeOwned>(peer: PeerIdentity, body: Incoming) -> Result<T> {
+    serde_json::from_slice(&read_body(peer, body).await?).map_err(|e| malformed_request(peer, e))
 }

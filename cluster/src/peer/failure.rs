@@ -1,53 +1,59 @@
-//! What it tells that a node could not be asked: is somebody there, and what is to be done about it.
+//! Classification of transport errors: whether the peer is running, and what the operator can do.
 //!
-//! The reasons come from the network, TLS and the other side as texts, and are told apart by them.
+//! The network stack, TLS and the peer report their reasons as strings, so classification matches
+//! on message text.
 
 use crate::Error;
 use crate::peer::WRONG_SECRET;
-use crate::peer::client::ANSWERED;
+use crate::peer::client::ERROR_STATUS_PREFIX;
 
-/// What TLS and its absence say to each other.
-const RIDDLES: [&str; 2] = ["frame with invalid size", "InvalidContentType"];
+/// Error fragments that occur when only one side uses TLS.
+const TLS_MISMATCH_ERRORS: [&str; 2] = ["frame with invalid size", "InvalidContentType"];
 
-/// A failure in words that help.
-pub(crate) fn with_way_out(failure: &Error) -> String {
-    let why = failure.to_string();
+/// Formats an error, adding a hint if its cause is a known misconfiguration.
+pub(crate) fn describe_with_hint(failure: &Error) -> String {
+    let reason = failure.to_string();
     match failure {
-        Error::PeerFailed { node, .. } if why.contains(WRONG_SECRET) => {
-            format!("{node} refuses this node: the cluster secret differs, or this node has none (--cluster-secret-file)")
+        Error::PeerFailed { node, .. } if reason.contains(WRONG_SECRET) => {
+            format!("{node} rejected this node: the cluster secret differs, or this node has none (--cluster-secret-file)")
         }
-        _ if RIDDLES.iter().any(|riddle| why.contains(riddle)) => {
-            format!("{why}: one side uses TLS and the other does not (--rpc-tls-cert, --rpc-tls-key, --rpc-ca)")
+        _ if TLS_MISMATCH_ERRORS.iter().any(|fragment| reason.contains(fragment)) => {
+            format!("{reason}: one side uses TLS and the other does not (--rpc-tls-cert, --rpc-tls-key, --rpc-ca)")
         }
-        _ if let Some(way_out) = about_certificates(&why) => format!("{why}: {way_out}"),
-        _ => why,
+        _ if let Some(hint) = certificate_hint(&reason) => format!("{reason}: {hint}"),
+        _ => reason,
     }
 }
 
-/// Whose certificate was refused and what it needs, if that is the reason.
-pub(super) fn about_certificates(why: &str) -> Option<String> {
-    let is_of_certificates = |alert: &str| ["Certificate", "UnknownCA", "DecryptError"].iter().any(|word| alert.contains(word));
-    let (whose, judge) = match why.split_once("received fatal alert: ") {
-        Some((_, alert)) if is_of_certificates(alert) => ("this node's", "the peer's"),
-        _ if why.contains("invalid peer certificate") => ("a peer's", "this node's"),
+/// Returns a hint that names the rejected certificate and its requirements, if `reason` is a
+/// certificate error.
+pub(super) fn certificate_hint(reason: &str) -> Option<String> {
+    let is_certificate_alert = |alert: &str| ["Certificate", "UnknownCA", "DecryptError"].iter().any(|word| alert.contains(word));
+    let (owner, verifier) = match reason.split_once("received fatal alert: ") {
+        Some((_, alert)) if is_certificate_alert(alert) => ("this node's", "the peer's"),
+        _ if reason.contains("invalid peer certificate") => ("a peer's", "this node's"),
         _ => return None,
     };
-    Some(format!("{whose} --rpc-tls-cert is refused: it must be of {judge} --rpc-ca, within its dates, and for both servers and clients"))
+    Some(format!(
+        "{owner} --rpc-tls-cert was rejected: it must be issued by {verifier} --rpc-ca, be within its validity period, and allow both server and client authentication"
+    ))
 }
 
-/// Whether a failure is an answer all the same: the node is there.
-pub(crate) fn is_answer(failure: &Error) -> bool {
+/// Returns whether the error proves that the peer is running.
+pub(crate) fn is_peer_response(failure: &Error) -> bool {
     match failure {
-        Error::Unreachable { why, .. } | Error::PeerFailed { why, .. } => {
-            why.starts_with(ANSWERED) || RIDDLES.iter().any(|riddle| why.contains(riddle)) || about_certificates(why).is_some()
+        Error::Unreachable { reason, .. } | Error::PeerFailed { reason, .. } => {
+            reason.starts_with(ERROR_STATUS_PREFIX)
+                || TLS_MISMATCH_ERRORS.iter().any(|fragment| reason.contains(fragment))
+                || certificate_hint(reason).is_some()
         }
         _ => true,
     }
 }
 
-/// Whether nobody has the port that was asked: the node's process has ended.
-pub(crate) fn has_ended(failure: &Error) -> bool {
-    matches!(failure, Error::Unreachable { why, .. } if why.contains("Connection refused"))
+/// Returns whether nothing listens on the peer's port, which means that its process has exited.
+pub(crate) fn is_peer_down(failure: &Error) -> bool {
+    matches!(failure, Error::Unreachable { reason, .. } if reason.contains("Connection refused"))
 }
 
 #[cfg(test)]
@@ -58,32 +64,32 @@ mod tests {
 
     use super::*;
     use crate::peer::client::Runtimes;
-    use crate::peer::{Lane, PeerDoor, PeerSecurity, Peers, serve};
+    use crate::peer::{ConnectionClass, PeerClient, PeerSecurity, PeerServer, serve};
 
     #[tokio::test]
-    async fn a_node_with_another_secret_is_told_so_and_knows_that_somebody_is_there() {
+    async fn wrong_secret_is_reported_and_proves_that_the_peer_is_running() {
         let security = |secret: &str| PeerSecurity { secret: Some(secret.into()), tls: None };
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let door = PeerDoor::new(security("of the cluster"));
-        let answering = door.clone();
-        let answer = move |request| {
-            let door = answering.clone();
-            async move { door.answer(request).await }
+        let server = PeerServer::new(security("of the cluster"));
+        let handler_server = server.clone();
+        let handler = move |request| {
+            let server = handler_server.clone();
+            async move { server.handle(request).await }
         };
         let (closing, closed) = watch::channel(false);
-        let serving = tokio::spawn(serve::serve(listener, None, door, 10, answer, closed));
-        let ask = async || {
-            let peers = Peers::new(NodeId(1), security("another"), Runtimes::here());
-            peers.call_at(&address, Lane::Votes, "/peer/v1/hello", "").await.unwrap_err()
+        let serving = tokio::spawn(serve::serve(listener, None, server, 10, handler, closed));
+        let call = async || {
+            let peers = PeerClient::new(NodeId(1), security("another"), Runtimes::current());
+            peers.call_address(&address, ConnectionClass::Votes, "/peer/v1/hello", "").await.unwrap_err()
         };
-        let failure = ask().await;
-        let told = with_way_out(&failure);
-        assert!(told.starts_with(&format!("{address} refuses this node: the cluster secret differs")), "{told}");
-        assert!(is_answer(&failure) && !has_ended(&failure), "{failure}");
+        let failure = call().await;
+        let message = describe_with_hint(&failure);
+        assert!(message.starts_with(&format!("{address} refuses this node: the cluster secret differs")), "{message}");
+        assert!(is_peer_response(&failure) && !is_peer_down(&failure), "{failure}");
         closing.send(true).unwrap();
         serving.await.unwrap();
-        let failure = ask().await;
-        assert!(!is_answer(&failure) && has_ended(&failure), "{failure}");
+        let failure = call().await;
+        assert!(!is_peer_response(&failure) && is_peer_down(&failure), "{failure}");
     }
 }

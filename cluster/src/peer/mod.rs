@@ -1,19 +1,21 @@
-//! What nodes say to each other: one HTTP/2 port for all of it, reachable by peers only.
+//! Peer RPC. All traffic between nodes uses one HTTP/2 port, which only peers may access.
 //!
-//! | file | answers |
+//! | Module | Responsibility |
 //! |---|---|
-//! | [`client`] | how do I reach that node? one connection per node and lane |
-//! | [`door`] | who may speak, and what is asked: the paths under `/peer/v1` |
-//! | [`serve`](self::serve) | the port |
-//! | `raft`, `wire` | what raft's members are asked; their messages as bytes |
-//! | `switchboard` | what a request is put through to |
-//! | `body` | a body, sent and read whole |
-//! | `refusal` | an error on its way to another node |
-//! | `failure` | what it tells that a node could not be asked |
+//! | `rpc::client` | one connection per node and connection class |
+//! | `rpc::body` | bodies that are sent and read in one piece |
+//! | `rpc::error_codec` | encoding of errors between nodes |
+//! | `rpc::transport_error` | classification of failed requests |
+//! | `rpc_server::listener` | the peer port |
+//! | `rpc_server::router` | authentication and the paths under `/peer/v1` |
+//! | `rpc_server::handlers` | the components that serve requests |
+//! | `rpc_server::raft`, `raft::codec` | Raft RPC handlers and their wire format |
 //!
-//! Every request carries the cluster's number, the sender's node, the node that is meant, the format of what follows and, where there is one, the
-//! cluster's secret. A request of another cluster, for another node or of another format is refused, naming both sides'
-//! (docs/rules.md#13): a node on an empty disk has the address of the one whose disk was lost, and must not answer for it.
+//! Every request carries the cluster id, the sender's and the target's node ids, the protocol
+//! version and, if configured, the cluster secret. A request with a different cluster, target or
+//! version is rejected with an error that names both values (docs/rules.md#13). The target check
+//! matters because a node with an empty disk may have the address of the node whose disk was lost,
+//! and must not respond in its place.
 
 mod body;
 pub mod client;
@@ -30,29 +32,32 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 
-pub use self::body::{PeerBody, read_to_end, whole};
-pub use self::client::{Lane, Peers};
-pub use self::door::PeerDoor;
+pub use self::body::{PeerBody, full_body, read_to_end};
+pub use self::client::{ConnectionClass, PeerClient};
+pub use self::door::PeerServer;
 
-/// The cluster's number, in hexadecimal.
+/// The cluster id, in hexadecimal.
 pub(crate) const CLUSTER_HEADER: &str = "alluvium-cluster";
-/// The sender's node.
+/// The sender's node id.
 pub(crate) const NODE_HEADER: &str = "alluvium-node";
-/// The node that is meant: at its address may be another by now.
+/// The target's node id. A different node may have taken over its address.
 pub(crate) const TO_HEADER: &str = "alluvium-to";
-/// The format of what nodes say to each other.
+/// The peer protocol version.
 pub(crate) const FORMAT_HEADER: &str = "alluvium-format";
-/// 2: entries carry their trace. 3: a group's questions may be for one replica only. 4: variances and their like have other partial states.
+/// The current peer protocol version. Version 2 added trace contexts to entries, 3 added Raft RPCs
+/// addressed to a specific replica, and 4 changed the partial states of variance and related
+/// aggregates.
 pub(crate) const PEER_FORMAT: &str = "4";
-/// What a node says to one that does not know its secret.
+/// The response body for a request without the correct secret.
 pub(crate) const WRONG_SECRET: &str = "the cluster secret is missing or wrong (--cluster-secret-file)";
 
-/// What keeps strangers away from the port of peers.
+/// Authentication and encryption settings for peer connections.
 #[derive(Clone, Default)]
 pub struct PeerSecurity {
-    /// Known to all nodes of the cluster and to nobody else; letters, digits and signs of ASCII only.
+    /// The secret shared by all nodes of the cluster. Printable ASCII only.
     pub secret: Option<Arc<str>>,
-    /// How this node opens connections; exchanged when its files change. `None`: without TLS.
+    /// The TLS configuration for outbound connections, replaced when its files change. `None`
+    /// disables TLS.
     pub tls: Option<Arc<ArcSwap<rustls::ClientConfig>>>,
 }
 

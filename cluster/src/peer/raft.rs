@@ -1,7 +1,8 @@
-//! What raft's members are asked by those of other nodes, and who is not answered.
+//! Handlers for inbound Raft RPCs.
 //!
-//! A replica answers for no other that was in its place before, and nobody answers a node that was given up. What openraft would
-//! take for the member's end, a full disk say, is found out before it is asked.
+//! A replica never responds on behalf of an earlier replica on the same node, and messages from
+//! removed nodes are rejected. Conditions that openraft would treat as fatal, such as a full disk,
+//! are checked before a message is passed to it.
 
 use std::io;
 use std::sync::Arc;
@@ -18,112 +19,120 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 
-use super::switchboard::{Admitted, Connected, GroupHandle, Switchboard};
-use crate::group::{GroupId, GroupKind, Snapshot, Types, Vote};
-use crate::peer::door::{Asker, answer, done, read, unreadable};
+use super::switchboard::{AdmittedEntries, GroupHandle, PeerHandlers, RegisteredGroup};
+use crate::group::{GroupId, GroupKind, Snapshot, TypeConfig, Vote};
+use crate::peer::door::{PeerIdentity, malformed_request, ok_response, read_body, status_response};
 use crate::peer::{PeerBody, wire};
 use crate::{Error, Result};
 
-/// Answers a message to this node's member of a group, or to one replica of it `only`.
+/// Dispatches a message to the local member of a group. If `replica` is set, only that replica may
+/// handle it.
 pub(super) async fn route(
-    switchboard: &Arc<Switchboard>,
-    asker: Asker,
+    handlers: &Arc<PeerHandlers>,
+    peer: PeerIdentity,
     group: GroupId,
-    only: Option<ReplicaId>,
-    what: &str,
+    replica: Option<ReplicaId>,
+    method: &str,
     body: Incoming,
 ) -> Result<Response<PeerBody>> {
-    let Some(Connected { handle, log, heard }) = switchboard.group(group) else {
-        return Err(Error::Unreachable { node: "this node".to_owned(), why: format!("it has no member of group {group} yet") });
+    let Some(RegisteredGroup { handle, log, staleness: tracker }) = handlers.group(group) else {
+        return Err(Error::Unreachable { node: "this node".to_owned(), reason: format!("no member of group {group} is running yet") });
     };
-    if only.is_some_and(|only| only != log.replica()) {
-        let why = format!("its replica of group {group} came in the place of the one that is meant");
-        return Err(Error::Unreachable { node: "this node".to_owned(), why });
+    if replica.is_some_and(|replica| replica != log.replica()) {
+        let reason = format!("the requested replica of group {group} has been replaced");
+        return Err(Error::Unreachable { node: "this node".to_owned(), reason });
     }
-    // What was given up may come back all the same: it is not heard (`recover/mod.rs`).
-    let gone = switchboard.metadata().is_ok_and(|metadata| metadata.state().has_given_up(asker.node));
-    if gone {
-        return Err(Error::Unreachable { node: "this node".to_owned(), why: format!("node {} is gone, the cluster says", asker.node) });
+    // A removed node may come back; reject its messages (`recovery::shard`).
+    let is_removed = handlers.metadata().is_ok_and(|metadata| metadata.state().is_removed(peer.node));
+    if is_removed {
+        return Err(Error::Unreachable {
+            node: "this node".to_owned(),
+            reason: format!("node {} was removed from the cluster", peer.node),
+        });
     }
-    let bad = |e: io::Error| unreadable(asker, e);
-    let ended = |e: String| Error::Stopped { what: format!("group {group}"), why: e };
-    match what {
+    let malformed = |e: io::Error| malformed_request(peer, e);
+    let stopped_error = |e: String| Error::Stopped { group: format!("group {group}"), reason: e };
+    match method {
         "stream" => {
-            let (room, mut admitted) = (switchboard.clone(), Admitted::default());
-            let refused = Arc::new(AtomicBool::new(false));
-            let refuses = refused.clone();
-            let appends = appends(group.kind(), body).take_while(move |request| {
-                let takes = room.admit(group, &request.entries, &mut admitted).is_ok();
-                refuses.store(!takes, Ordering::Relaxed);
-                std::future::ready(takes)
+            let (admission, mut admitted) = (handlers.clone(), AdmittedEntries::default());
+            let is_rejected = Arc::new(AtomicBool::new(false));
+            let rejected_flag = is_rejected.clone();
+            let appends = decode_append_stream(group.kind(), body).take_while(move |request| {
+                let is_admitted = admission.admit_entries(group, &request.entries, &mut admitted).is_ok();
+                rejected_flag.store(!is_admitted, Ordering::Relaxed);
+                std::future::ready(is_admitted)
             });
-            // A leader takes a stream that merely ends for one that goes on, and keeps all of its log for this member meanwhile.
-            let refusal = stream::once(async move { refused.load(Ordering::Relaxed) });
-            let refusal = refusal.filter_map(|refused| std::future::ready(refused.then_some(None)));
-            let answers = handle.stream_append(appends).chain(refusal).map(|answer| {
-                let mut bytes = BytesMut::with_capacity(wire::ANSWER_BYTES);
-                wire::put_answer(&mut bytes, answer.as_ref());
+            // Send an explicit rejection. If the stream simply ended, the leader would treat it as
+            // still open and retain its entire log for this member.
+            let rejection = stream::once(async move { is_rejected.load(Ordering::Relaxed) });
+            let rejection = rejection.filter_map(|rejected| std::future::ready(rejected.then_some(None)));
+            let responses = handle.stream_append(appends).chain(rejection).map(|response| {
+                let mut bytes = BytesMut::with_capacity(wire::APPEND_RESPONSE_BYTES);
+                wire::put_append_response(&mut bytes, response.as_ref());
                 Ok::<_, io::Error>(Frame::data(bytes.freeze()))
             });
-            Ok(Response::new(StreamBody::new(answers).boxed_unsync()))
+            Ok(Response::new(StreamBody::new(responses).boxed_unsync()))
         }
         "append" => {
-            let mut bytes = BytesMut::from(&read(asker, body).await?[..]);
-            let request =
-                wire::take_append(group.kind(), &mut bytes).map_err(bad)?.ok_or_else(|| unreadable(asker, "a cut off message"))?;
+            let mut bytes = BytesMut::from(&read_body(peer, body).await?[..]);
+            let request = wire::take_append_request(group.kind(), &mut bytes)
+                .map_err(malformed)?
+                .ok_or_else(|| malformed_request(peer, "truncated message"))?;
             let last = request.entries.last().map(|e| e.log_id).or(request.prev_log_id);
             let previous = request.prev_log_id;
-            switchboard.admit(group, &request.entries, &mut Admitted::default())?;
+            handlers.admit_entries(group, &request.entries, &mut AdmittedEntries::default())?;
             let committed = request.leader_commit.as_ref().map(|id| id.index);
-            let answered = handle.append(request).await.map_err(ended)?;
-            // A leader that leads no more is not believed: what it tells is old.
-            if matches!(answered, AppendEntriesResponse::Success) {
-                heard.note(committed);
+            let response = handle.append(request).await.map_err(stopped_error)?;
+            // Ignore a deposed leader, whose commit index is stale.
+            if matches!(response, AppendEntriesResponse::Success) {
+                tracker.record_heartbeat(committed);
             }
             let mut bytes = BytesMut::new();
-            wire::put_answer(&mut bytes, Some(&answered.into_stream_result(previous, last)));
-            done(bytes.freeze())
+            wire::put_append_response(&mut bytes, Some(&response.into_stream_result(previous, last)));
+            ok_response(bytes.freeze())
         }
         "vote" => {
-            let request = wire::decode_ask(read(asker, body).await?).map_err(bad)?;
-            done(wire::encode_granted(&handle.vote(request).await.map_err(ended)?))
+            let request = wire::decode_vote_request(read_body(peer, body).await?).map_err(malformed)?;
+            ok_response(wire::encode_vote_response(&handle.vote(request).await.map_err(stopped_error)?))
         }
         "pre-vote" => {
-            let request = wire::decode_ask(read(asker, body).await?).map_err(bad)?;
-            done(wire::encode_granted(&handle.pre_vote(request).await.map_err(ended)?))
+            let request = wire::decode_vote_request(read_body(peer, body).await?).map_err(malformed)?;
+            ok_response(wire::encode_vote_response(&handle.pre_vote(request).await.map_err(stopped_error)?))
         }
         "voted" => {
-            let vote = log.vote().ok_or_else(|| unreadable(asker, "a member that never voted has nothing to tell"))?;
-            done(wire::encode_vote(&vote))
+            let vote = log.vote().ok_or_else(|| malformed_request(peer, "this member has not voted yet"))?;
+            ok_response(wire::encode_vote(&vote))
         }
         "transfer" => {
-            let request = wire::decode_transfer(read(asker, body).await?).map_err(bad)?;
-            handle.transfer(request).await.map_err(ended)?;
-            done("")
+            let request = wire::decode_transfer(read_body(peer, body).await?).map_err(malformed)?;
+            handle.transfer(request).await.map_err(stopped_error)?;
+            ok_response("")
         }
         "snapshot" => {
-            let (vote, sent) = wire::decode_snapshot(read(asker, body).await?).map_err(bad)?;
+            let (vote, snapshot) = wire::decode_snapshot(read_body(peer, body).await?).map_err(malformed)?;
             match group {
-                GroupId::Shard(shard) => switchboard.cluster()?.fetch_snapshot_files(shard, asker.node, sent.snapshot.clone()).await?,
-                // It is saved beside the last one, and openraft takes an error as the member's end.
-                GroupId::Metadata => switchboard.room.check_for(2 * sent.snapshot.len() as u64)?,
+                GroupId::Shard(shard) => handlers.cluster()?.fetch_snapshot_files(shard, peer.node, snapshot.snapshot.clone()).await?,
+                // The snapshot is saved next to the previous one, and openraft treats a failure as
+                // fatal.
+                GroupId::Metadata => handlers.disk_space.ensure_space_for(2 * snapshot.snapshot.len() as u64)?,
             }
-            let answered = handle.install(vote, sent).await.map_err(ended)?;
-            done(wire::encode_vote(&answered.vote))
+            let response = handle.install(vote, snapshot).await.map_err(stopped_error)?;
+            ok_response(wire::encode_vote(&response.vote))
         }
-        _ => Ok(answer(StatusCode::NOT_FOUND, "raft is not asked that")),
+        _ => Ok(status_response(StatusCode::NOT_FOUND, "unknown Raft endpoint")),
     }
 }
 
-/// A leader's append messages as they come; ends at the first that makes no sense, and the leader begins anew.
-fn appends(kind: GroupKind, body: Incoming) -> impl Stream<Item = AppendEntriesRequest<Types>> + Send + 'static {
+/// Decodes a leader's stream of append requests. Ends at the first malformed one, after which the
+/// leader opens a new stream.
+fn decode_append_stream(kind: GroupKind, body: Incoming) -> impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + 'static {
     stream::unfold((body, BytesMut::new()), move |(mut body, mut received)| async move {
         loop {
-            match wire::take_append(kind, &mut received) {
+            match wire::take_append_request(kind, &mut received) {
                 Ok(Some(request)) => return Some((request, (body, received))),
                 Ok(None) => {}
                 Err(error) => {
-                    tracing::error!(%error, "a leader's message makes no sense");
+                    tracing::error!(%error, "malformed append request from leader");
                     return None;
                 }
             }
@@ -133,10 +142,10 @@ fn appends(kind: GroupKind, body: Incoming) -> impl Stream<Item = AppendEntriesR
     })
 }
 
-/// What a group's answers look like on their way.
-type Answers = BoxStream<'static, Option<StreamAppendResult<Types>>>;
+/// The stream of responses to append requests.
+type AppendResponses = BoxStream<'static, Option<StreamAppendResult<TypeConfig>>>;
 
-/// Calls the same method of whichever raft it is.
+/// Calls the same method on the Raft handle of either group kind.
 macro_rules! either {
     ($handle:expr, $raft:ident => $call:expr) => {
         match $handle {
@@ -147,28 +156,28 @@ macro_rules! either {
 }
 
 impl GroupHandle {
-    fn stream_append(&self, appends: impl Stream<Item = AppendEntriesRequest<Types>> + Send + 'static) -> Answers {
-        either!(self, raft => raft.stream_append(appends).map(|answer| answer.ok()).boxed())
+    fn stream_append(&self, appends: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + 'static) -> AppendResponses {
+        either!(self, raft => raft.stream_append(appends).map(|response| response.ok()).boxed())
     }
 
-    async fn append(&self, request: AppendEntriesRequest<Types>) -> std::result::Result<AppendEntriesResponse<Types>, String> {
+    async fn append(&self, request: AppendEntriesRequest<TypeConfig>) -> std::result::Result<AppendEntriesResponse<TypeConfig>, String> {
         either!(self, raft => raft.append_entries(request).await.map_err(|e| e.to_string()))
     }
 
-    async fn vote(&self, request: VoteRequest<Types>) -> std::result::Result<VoteResponse<Types>, String> {
+    async fn vote(&self, request: VoteRequest<TypeConfig>) -> std::result::Result<VoteResponse<TypeConfig>, String> {
         either!(self, raft => raft.vote(request).await.map_err(|e| e.to_string()))
     }
 
-    async fn pre_vote(&self, request: VoteRequest<Types>) -> std::result::Result<VoteResponse<Types>, String> {
+    async fn pre_vote(&self, request: VoteRequest<TypeConfig>) -> std::result::Result<VoteResponse<TypeConfig>, String> {
         either!(self, raft => raft.pre_vote(request).await.map_err(|e| e.to_string()))
     }
 
-    async fn transfer(&self, request: TransferLeaderRequest<Types>) -> std::result::Result<(), String> {
-        let answered = either!(self, raft => raft.handle_transfer_leader(request).await.map_err(|e| e.to_string()))?;
-        answered.map_err(|e| e.to_string())
+    async fn transfer(&self, request: TransferLeaderRequest<TypeConfig>) -> std::result::Result<(), String> {
+        let response = either!(self, raft => raft.handle_transfer_leader(request).await.map_err(|e| e.to_string()))?;
+        response.map_err(|e| e.to_string())
     }
 
-    async fn install(&self, vote: Vote, snapshot: Snapshot) -> std::result::Result<SnapshotResponse<Types>, String> {
+    async fn install(&self, vote: Vote, snapshot: Snapshot) -> std::result::Result<SnapshotResponse<TypeConfig>, String> {
         either!(self, raft => raft.install_full_snapshot(vote, snapshot).await.map_err(|e| e.to_string()))
     }
 }

@@ -1,7 +1,7 @@
-//! An error of this crate on its way to another node, so that it means the same there.
+//! Encoding of errors for peer RPC, so that they keep their meaning on the calling node.
 //!
 //! ```text
-//! body of an answer that is no success = JSON {"kind": …, …}
+//! body of an error response = externally tagged JSON, e.g. {"no_leader": {"shard": 3}}
 //! ```
 
 use bytes::Bytes;
@@ -11,72 +11,72 @@ use serde::{Deserialize, Serialize};
 
 use crate::Error;
 
-/// An error as the other side is told.
+/// The wire representation of an [`Error`].
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Refusal {
-    NotHere { shard: ShardId, leader: Option<NodeId> },
+pub(crate) enum RpcError {
+    NotLeader { shard: ShardId, leader: Option<NodeId> },
     NoLeader { shard: ShardId },
-    Unknown { shard: ShardId, why: String },
-    Overloaded { what: String, limit: u64 },
-    Busy { what: String, limit: usize },
+    OutcomeUnknown { shard: ShardId, reason: String },
+    Overloaded { resource: String, limit: u64 },
+    Busy { resource: String, limit: usize },
     DiskFull(String),
-    TryAgain(String),
+    Unavailable(String),
     Splitting { shard: ShardId },
     ShuttingDown,
-    NoMetadataLeader { why: String },
-    Stopped { what: String, why: String },
-    OtherCluster { why: String },
+    NoMetadataLeader { reason: String },
+    Stopped { group: String, reason: String },
+    ClusterMismatch { reason: String },
     Schema(SchemaError),
 }
 
 pub(crate) fn encode(error: &Error) -> Bytes {
-    serde_json::to_vec(&Refusal::from(error)).expect("writing to memory").into()
+    serde_json::to_vec(&RpcError::from(error)).expect("serializing to memory cannot fail").into()
 }
 
-/// The error in an answer, if there is one that this program knows.
+/// Decodes an error response. Returns `None` if the body is not an error known to this version.
 pub(crate) fn decode(body: &[u8]) -> Option<Error> {
-    serde_json::from_slice::<Refusal>(body).ok().map(Error::from)
+    serde_json::from_slice::<RpcError>(body).ok().map(Error::from)
 }
 
-impl From<&Error> for Refusal {
-    fn from(error: &Error) -> Refusal {
+impl From<&Error> for RpcError {
+    fn from(error: &Error) -> RpcError {
         match error {
-            Error::NotHere { shard, leader } => Refusal::NotHere { shard: *shard, leader: *leader },
-            Error::NoLeader { shard } => Refusal::NoLeader { shard: *shard },
-            Error::Unknown { shard, why } => Refusal::Unknown { shard: *shard, why: why.clone() },
-            Error::Overloaded { what, limit } => Refusal::Overloaded { what: what.clone(), limit: *limit },
-            Error::Busy { what, limit } => Refusal::Busy { what: what.clone(), limit: *limit },
-            Error::DiskFull(why) => Refusal::DiskFull(why.clone()),
-            Error::ShuttingDown => Refusal::ShuttingDown,
-            Error::NoMetadataLeader { why } => Refusal::NoMetadataLeader { why: why.clone() },
-            Error::OtherCluster { why } => Refusal::OtherCluster { why: why.clone() },
-            Error::Schema(error) => Refusal::Schema(error.clone()),
-            Error::Stopped { what, why } => Refusal::Stopped { what: what.clone(), why: why.clone() },
-            Error::Storage(full @ storage::Error::DiskFull { .. }) => Refusal::DiskFull(full.to_string()),
-            Error::Storage(storage::Error::Splitting { shard }) => Refusal::Splitting { shard: *shard },
-            other if other.kind() == model::ErrorKind::TryAgain => Refusal::TryAgain(other.to_string()),
-            other => Refusal::Stopped { what: "a part of a peer".to_owned(), why: other.to_string() },
+            Error::NotLeader { shard, leader } => RpcError::NotLeader { shard: *shard, leader: *leader },
+            Error::NoLeader { shard } => RpcError::NoLeader { shard: *shard },
+            Error::OutcomeUnknown { shard, reason } => RpcError::OutcomeUnknown { shard: *shard, reason: reason.clone() },
+            Error::Overloaded { resource, limit } => RpcError::Overloaded { resource: resource.clone(), limit: *limit },
+            Error::Busy { resource, limit } => RpcError::Busy { resource: resource.clone(), limit: *limit },
+            Error::DiskFull(reason) => RpcError::DiskFull(reason.clone()),
+            Error::ShuttingDown => RpcError::ShuttingDown,
+            Error::NoMetadataLeader { reason } => RpcError::NoMetadataLeader { reason: reason.clone() },
+            Error::ClusterMismatch { reason } => RpcError::ClusterMismatch { reason: reason.clone() },
+            Error::Schema(error) => RpcError::Schema(error.clone()),
+            Error::Stopped { group, reason } => RpcError::Stopped { group: group.clone(), reason: reason.clone() },
+            Error::Storage(full @ storage::Error::DiskFull { .. }) => RpcError::DiskFull(full.to_string()),
+            Error::Storage(storage::Error::Splitting { shard }) => RpcError::Splitting { shard: *shard },
+            other if other.kind() == model::ErrorKind::Unavailable => RpcError::Unavailable(other.to_string()),
+            other => RpcError::Stopped { group: "a component of a peer".to_owned(), reason: other.to_string() },
         }
     }
 }
 
-impl From<Refusal> for Error {
-    fn from(refusal: Refusal) -> Error {
-        match refusal {
-            Refusal::NotHere { shard, leader } => Error::NotHere { shard, leader },
-            Refusal::NoLeader { shard } => Error::NoLeader { shard },
-            Refusal::Unknown { shard, why } => Error::Unknown { shard, why },
-            Refusal::Overloaded { what, limit } => Error::Overloaded { what, limit },
-            Refusal::Busy { what, limit } => Error::Busy { what, limit },
-            Refusal::DiskFull(why) => Error::DiskFull(why),
-            Refusal::TryAgain(why) => Error::TryAgain(why),
-            Refusal::Splitting { shard } => storage::Error::Splitting { shard }.into(),
-            Refusal::ShuttingDown => Error::ShuttingDown,
-            Refusal::NoMetadataLeader { why } => Error::NoMetadataLeader { why },
-            Refusal::Stopped { what, why } => Error::Stopped { what, why },
-            Refusal::OtherCluster { why } => Error::OtherCluster { why },
-            Refusal::Schema(error) => Error::Schema(error),
+impl From<RpcError> for Error {
+    fn from(error: RpcError) -> Error {
+        match error {
+            RpcError::NotLeader { shard, leader } => Error::NotLeader { shard, leader },
+            RpcError::NoLeader { shard } => Error::NoLeader { shard },
+            RpcError::OutcomeUnknown { shard, reason } => Error::OutcomeUnknown { shard, reason },
+            RpcError::Overloaded { resource, limit } => Error::Overloaded { resource, limit },
+            RpcError::Busy { resource, limit } => Error::Busy { resource, limit },
+            RpcError::DiskFull(reason) => Error::DiskFull(reason),
+            RpcError::Unavailable(reason) => Error::Unavailable(reason),
+            RpcError::Splitting { shard } => storage::Error::Splitting { shard }.into(),
+            RpcError::ShuttingDown => Error::ShuttingDown,
+            RpcError::NoMetadataLeader { reason } => Error::NoMetadataLeader { reason },
+            RpcError::Stopped { group, reason } => Error::Stopped { group, reason },
+            RpcError::ClusterMismatch { reason } => Error::ClusterMismatch { reason },
+            RpcError::Schema(error) => Error::Schema(error),
         }
     }
 }
@@ -86,18 +86,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_error_means_the_same_on_the_other_node() {
-        let there = |error: &Error| decode(&encode(error)).expect("it is readable");
+    fn errors_keep_their_meaning_across_rpc() {
+        let round_trip = |error: &Error| decode(&encode(error)).expect("the error decodes");
         let range = Error::RangeChanged { shard: ShardId(3) };
         let full = Error::Storage(storage::Error::DiskFull { path: "/data".into() });
-        let busy = Error::Busy { what: "shard 3".to_owned(), limit: 9 };
+        let busy = Error::Busy { resource: "shard 3".to_owned(), limit: 9 };
         for error in [&range, &full, &busy] {
-            assert_eq!((there(error).to_string(), there(error).kind()), (error.to_string(), error.kind()));
+            assert_eq!((round_trip(error).to_string(), round_trip(error).kind()), (error.to_string(), error.kind()));
         }
-        assert!(matches!(there(&range), Error::TryAgain(_)), "{:?}", there(&range));
-        assert!(matches!(there(&full), Error::DiskFull(_)), "{:?}", there(&full));
-        assert!(matches!(there(&busy), Error::Busy { .. }), "{:?}", there(&busy));
-        let splitting = there(&storage::Error::Splitting { shard: ShardId(3) }.into());
+        assert!(matches!(round_trip(&range), Error::Unavailable(_)), "{:?}", round_trip(&range));
+        assert!(matches!(round_trip(&full), Error::DiskFull(_)), "{:?}", round_trip(&full));
+        assert!(matches!(round_trip(&busy), Error::Busy { .. }), "{:?}", round_trip(&busy));
+        let splitting = round_trip(&storage::Error::Splitting { shard: ShardId(3) }.into());
         assert!(matches!(splitting, Error::Storage(storage::Error::Splitting { .. })), "{splitting:?}");
     }
 }

@@ -1,4 +1,5 @@
-//! What a peer's request is put through to: this node's groups, its metadata, its shards, as far as they are there.
+//! The components that serve peer requests: the local Raft groups, the metadata client and the
+//! node, each registered once it has started.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, OnceLock, Weak};
@@ -7,42 +8,43 @@ use bytes::Bytes;
 use openraft::Raft;
 use parking_lot::RwLock;
 
-use super::Peers;
-use crate::directory::room::Room;
-use crate::group::{GroupId, LogId, RaftEntry, Types};
-use crate::log_store::{Log, bytes_of};
-use crate::metadata::{LOG_SLACK_BYTES, Metadata, MetadataMachine};
+use super::PeerClient;
+use crate::directory::room::DiskSpaceMonitor;
+use crate::group::{GroupId, LogId, RaftEntry, TypeConfig};
+use crate::log_store::{RaftLog, payload_bytes};
+use crate::metadata::{LOG_SLACK_BYTES, MetadataClient, MetadataStateMachine};
 use crate::node::Cluster;
 use crate::nodes::NodeInfo;
-use crate::read_point::stale::Heard;
+use crate::read_point::stale::StalenessTracker;
 use crate::replica::LOG_SLACK_BYTES as SHARD_SLACK_BYTES;
-use crate::start::bootstrap::{Hello, HelloAnswer, Introduction};
-use crate::state_machine::ShardMachine;
+use crate::start::bootstrap::{Discovery, HelloRequest, HelloResponse};
+use crate::state_machine::ShardStateMachine;
 use crate::{Error, Result};
 
-/// A member of a group.
+/// The Raft handle of a local group member.
 #[derive(Clone)]
 pub(crate) enum GroupHandle {
-    Metadata(Raft<Types, MetadataMachine>),
-    Shard(Raft<Types, ShardMachine>),
+    Metadata(Raft<TypeConfig, MetadataStateMachine>),
+    Shard(Raft<TypeConfig, ShardStateMachine>),
 }
 
-/// This node's member of a group as its peers reach it.
+/// A local group member that is registered for peer RPC.
 #[derive(Clone)]
-pub(crate) struct Connected {
+pub(crate) struct RegisteredGroup {
     pub(crate) handle: GroupHandle,
-    pub(crate) log: Arc<Log>,
-    /// What leaders have told it.
-    pub(crate) heard: Arc<Heard>,
+    pub(crate) log: Arc<RaftLog>,
+    /// Tracks the commit indexes in the leader's heartbeats.
+    pub(crate) staleness: Arc<StalenessTracker>,
 }
 
-/// Entries of one leader's stream that were admitted and may wait for their turn: the last one of each message, and its bytes.
+/// Messages of one replication stream that were admitted but may not be appended yet, each as its
+/// last log id and its size in bytes.
 #[derive(Default)]
-pub(crate) struct Admitted(VecDeque<(LogId, usize)>);
+pub(crate) struct AdmittedEntries(VecDeque<(LogId, usize)>);
 
-impl Admitted {
-    /// Bytes of those that are not in a log which ends here.
-    fn beyond(&mut self, end: Option<LogId>) -> usize {
+impl AdmittedEntries {
+    /// Returns the bytes of admitted entries that are not yet in a log that ends at `end`.
+    fn bytes_after(&mut self, end: Option<LogId>) -> usize {
         while self.0.front().is_some_and(|(last, _)| Some(*last) <= end) {
             self.0.pop_front();
         }
@@ -50,97 +52,107 @@ impl Admitted {
     }
 }
 
-/// What requests of peers reach.
-pub(crate) struct Switchboard {
-    pub(crate) introduction: Introduction,
-    pub(crate) room: Arc<Room>,
-    peers: Arc<Peers>,
-    groups: RwLock<HashMap<GroupId, Connected>>,
-    metadata: OnceLock<Arc<Metadata>>,
+/// The targets of peer requests.
+pub(crate) struct PeerHandlers {
+    pub(crate) discovery: Discovery,
+    pub(crate) disk_space: Arc<DiskSpaceMonitor>,
+    peers: Arc<PeerClient>,
+    groups: RwLock<HashMap<GroupId, RegisteredGroup>>,
+    metadata: OnceLock<Arc<MetadataClient>>,
     cluster: OnceLock<Weak<Cluster>>,
 }
 
-impl Switchboard {
-    pub(crate) fn new(introduction: Introduction, peers: Arc<Peers>, room: Arc<Room>) -> Arc<Switchboard> {
-        Arc::new(Switchboard { introduction, room, peers, groups: RwLock::default(), metadata: OnceLock::new(), cluster: OnceLock::new() })
+impl PeerHandlers {
+    pub(crate) fn new(discovery: Discovery, peers: Arc<PeerClient>, disk_space: Arc<DiskSpaceMonitor>) -> Arc<PeerHandlers> {
+        Arc::new(PeerHandlers {
+            discovery,
+            disk_space,
+            peers,
+            groups: RwLock::default(),
+            metadata: OnceLock::new(),
+            cluster: OnceLock::new(),
+        })
     }
 
-    /// The way to the others.
-    pub(crate) fn peers(&self) -> &Arc<Peers> {
+    /// Returns the peer RPC client.
+    pub(crate) fn peers(&self) -> &Arc<PeerClient> {
         &self.peers
     }
 
-    pub(crate) fn connect_group(&self, group: GroupId, handle: GroupHandle, log: Arc<Log>) {
-        self.groups.write().insert(group, Connected { handle, log, heard: Arc::default() });
+    pub(crate) fn register_group(&self, group: GroupId, handle: GroupHandle, log: Arc<RaftLog>) {
+        self.groups.write().insert(group, RegisteredGroup { handle, log, staleness: Arc::default() });
     }
 
-    pub(crate) fn disconnect_group(&self, group: GroupId) {
+    pub(crate) fn unregister_group(&self, group: GroupId) {
         self.groups.write().remove(&group);
     }
 
-    pub(crate) fn connect_metadata(&self, metadata: Arc<Metadata>) {
-        assert!(self.metadata.set(metadata).is_ok(), "once");
+    pub(crate) fn register_metadata(&self, metadata: Arc<MetadataClient>) {
+        assert!(self.metadata.set(metadata).is_ok(), "the metadata client is registered only once");
     }
 
-    pub(crate) fn connect_cluster(&self, cluster: &Arc<Cluster>) {
-        assert!(self.cluster.set(Arc::downgrade(cluster)).is_ok(), "once");
+    pub(crate) fn register_cluster(&self, cluster: &Arc<Cluster>) {
+        assert!(self.cluster.set(Arc::downgrade(cluster)).is_ok(), "the cluster is registered only once");
     }
 
-    /// This node's member of a group.
-    pub(crate) fn group(&self, group: GroupId) -> Option<Connected> {
+    /// Returns the local member of a group.
+    pub(crate) fn group(&self, group: GroupId) -> Option<RegisteredGroup> {
         self.groups.read().get(&group).cloned()
     }
 
-    /// Whether this node's member of a group can take these entries now, beside those that it was to take before: openraft takes
-    /// an error of the log as the member's end, so a full disk is found out before.
-    pub(crate) fn admit(&self, group: GroupId, entries: &[RaftEntry], before: &mut Admitted) -> Result<()> {
-        let bytes = entries.iter().map(bytes_of).sum();
+    /// Checks that the local member has capacity for `entries` in addition to those in `pending`.
+    /// openraft treats a log error as fatal, so a full disk must be detected beforehand.
+    pub(crate) fn admit_entries(&self, group: GroupId, entries: &[RaftEntry], pending: &mut AdmittedEntries) -> Result<()> {
+        let bytes = entries.iter().map(payload_bytes).sum();
         let Some(last) = entries.last().filter(|_| bytes > 0) else { return Ok(()) };
         let admitted = match group {
             GroupId::Metadata => {
-                let own = self.metadata.get().and_then(|m| m.own());
-                own.map(|own| own.log.reserve(before.beyond(own.log.last()) + bytes + LOG_SLACK_BYTES))
+                let local = self.metadata.get().and_then(|m| m.local_replica());
+                local.map(|local| local.log.reserve(pending.bytes_after(local.log.last()) + bytes + LOG_SLACK_BYTES))
             }
             GroupId::Shard(shard) => {
-                let slot = self.cluster.get().and_then(Weak::upgrade).and_then(|cluster| cluster.residents.get(shard));
+                let slot = self.cluster.get().and_then(Weak::upgrade).and_then(|cluster| cluster.replica_manager.get(shard));
                 match slot.as_ref().and_then(|slot| slot.replica().ok()) {
-                    Some(replica) => Some(replica.may_follow(before.beyond(replica.log().last()) + bytes)),
-                    // The node still opens its other shards.
-                    None => self.group(group).map(|own| own.log.reserve(before.beyond(own.log.last()) + bytes + SHARD_SLACK_BYTES)),
+                    Some(replica) => Some(replica.admit_entries(pending.bytes_after(replica.log().last()) + bytes)),
+                    // The node is still opening its other shards.
+                    None => {
+                        self.group(group).map(|local| local.log.reserve(pending.bytes_after(local.log.last()) + bytes + SHARD_SLACK_BYTES))
+                    }
                 }
             }
         };
-        admitted.unwrap_or(Ok(())).inspect_err(|error| tracing::debug!(%group, %error, "a leader's entries are not taken now"))?;
-        before.0.push_back((last.log_id, bytes));
+        admitted.unwrap_or(Ok(())).inspect_err(|error| tracing::debug!(%group, %error, "rejected entries from leader"))?;
+        pending.0.push_back((last.log_id, bytes));
         Ok(())
     }
 
-    /// The metadata group as this node reaches it, once it does.
-    pub(crate) fn metadata(&self) -> Result<&Arc<Metadata>> {
-        self.metadata.get().ok_or_else(|| Error::NoMetadataLeader { why: "this node is still starting".to_owned() })
+    /// Returns the metadata client, or an error while the node is still starting.
+    pub(crate) fn metadata(&self) -> Result<&Arc<MetadataClient>> {
+        self.metadata.get().ok_or_else(|| Error::NoMetadataLeader { reason: "this node is still starting".to_owned() })
     }
 
-    /// The node, while it runs.
+    /// Returns the node, or an error if it is not running.
     pub(crate) fn cluster(&self) -> Result<Arc<Cluster>> {
         self.cluster.get().and_then(Weak::upgrade).ok_or(Error::ShuttingDown)
     }
 
-    /// Answers who this node is.
-    pub(crate) fn hello(&self, hello: &Hello) -> Result<HelloAnswer> {
+    /// Responds to a discovery request with this node's identity.
+    pub(crate) fn handle_hello(&self, handle_hello: &HelloRequest) -> Result<HelloResponse> {
         let state = self.metadata.get().map(|metadata| metadata.state().clone());
-        let founded = state.as_ref().is_some_and(|state| state.cluster.is_some());
+        let is_bootstrapped = state.as_ref().is_some_and(|state| state.cluster.is_some());
         let nodes = state.map(|state| state.nodes.values().cloned().collect()).unwrap_or_default();
-        self.introduction.hello(hello, nodes, founded)
+        self.discovery.hello(handle_hello, nodes, is_bootstrapped)
     }
 
-    /// Takes a node into the cluster; gives the text of a [`Taken`](crate::start::bootstrap::Taken) in pieces.
-    pub(crate) async fn take_in(&self, node: NodeInfo) -> Result<Vec<Bytes>> {
+    /// Adds a node to the cluster and returns the chunks of an encoded
+    /// [`Taken`](crate::start::bootstrap::Taken).
+    pub(crate) async fn handle_join(&self, node: NodeInfo) -> Result<Vec<Bytes>> {
         let metadata = self.metadata()?;
         metadata.register(node, Some(&self.peers)).await?;
-        let not_yet = || Error::NoMetadataLeader { why: "the cluster is not founded yet".to_owned() };
-        let cluster = metadata.state().cluster.ok_or_else(not_yet)?;
-        let shown = metadata.shown_after(0).await?.ok_or_else(not_yet)?;
-        Ok(vec![format!("{{\"cluster\":{cluster},\"shown\":").into(), shown, Bytes::from_static(b"}")])
+        let not_bootstrapped = || Error::NoMetadataLeader { reason: "the cluster is not bootstrapped yet".to_owned() };
+        let cluster = metadata.state().cluster.ok_or_else(not_bootstrapped)?;
+        let snapshot = metadata.encoded_snapshot_after(0).await?.ok_or_else(not_bootstrapped)?;
+        Ok(vec![format!("{{\"cluster\":{cluster},\"snapshot\":").into(), snapshot, Bytes::from_static(b"}")])
     }
 }
 
@@ -152,12 +164,12 @@ mod tests {
     use crate::group::log_id;
 
     #[test]
-    fn what_was_admitted_takes_room_until_the_log_has_it() {
+    fn admitted_entries_are_counted_until_appended() {
         let id = |term, index| log_id(Term(term), LogIndex(index));
-        let mut admitted = Admitted(VecDeque::from([(id(2, 7), 30), (id(2, 9), 20)]));
-        // The log ends with what an earlier leader left, and these come in its place.
-        assert_eq!(admitted.beyond(Some(id(1, 12))), 50);
-        assert_eq!(admitted.beyond(Some(id(2, 7))), 20);
-        assert_eq!(admitted.beyond(Some(id(2, 9))), 0);
+        let mut admitted = AdmittedEntries(VecDeque::from([(id(2, 7), 30), (id(2, 9), 20)]));
+        // The log ends with entries from an earlier leader, which the admitted ones will replace.
+        assert_eq!(admitted.bytes_after(Some(id(1, 12))), 50);
+        assert_eq!(admitted.bytes_after(Some(id(2, 7))), 20);
+        assert_eq!(admitted.bytes_after(Some(id(2, 9))), 0);
     }
 }

@@ -1,19 +1,22 @@
-//! Raft's messages as bytes: what two nodes say to each other on behalf of one group.
+//! The wire format of Raft messages.
 //!
 //! ```text
-//! vote      | term u64 | node u64 | committed u8 |
-//! log id    | there u8 | term u64 | index u64 |
-//! append    | length u32 | vote | previous log id | commit log id | entries u32 | entry … |
-//! entry     | kind u8 | term u64 | index u64 | length u32 | trace length u8 | trace … | payload … |
-//!             kind and payload as in the log (`log_store/log_record.rs`), the trace as a `traceparent` names it
-//! answer    | kind u8: 0 kept up to, 1 conflict at, 2 higher vote, 3 no more | log id or vote, padded to 17 bytes |
-//! ask       | vote | last log id | leadership transfer u8 |                   for a vote, or before asking for one
-//! granted   | vote | last log id | granted u8 |
-//! snapshot  | vote | last log id | length u32 | membership … | state … |      the membership as in the log; answered with a vote
-//! transfer  | vote | to node u64 | last log id |
+//! vote             | term u64 | node u64 | committed u8 |
+//! log id           | present u8 | term u64 | index u64 |
+//! append request   | length u32 | vote | previous log id | commit log id | entries u32 | entry … |
+//! entry            | kind u8 | term u64 | index u64 | length u32 | trace length u8 |
+//!                  | trace … | payload … |
+//! append response  | kind u8: 0 matched up to, 1 conflict at, 2 higher vote, 3 rejected |
+//!                  | log id or vote, padded to 17 bytes |
+//! vote request     | vote | last log id | leadership transfer u8 |      also used for pre-votes
+//! vote response    | vote | last log id | granted u8 |
+//! snapshot         | vote | last log id | length u32 | membership … | state … |
+//! transfer         | vote | to node u64 | last log id |
 //! ```
 //!
-//! Numbers are little-endian. A peer's bytes are checked like any other bytes from outside.
+//! Integers are little-endian. An entry's kind and payload, and a snapshot's membership, are
+//! encoded as in the log (`raft::log_codec`). The trace is a `traceparent` value. The response to a
+//! snapshot is a vote. Bytes from a peer are validated like any other external input.
 
 use std::io;
 
@@ -25,27 +28,27 @@ use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult
 use openraft::vote::RaftLeaderId;
 use storage::wal::Record;
 
-use crate::group::{GroupKind, LogId, RaftEntry, Snapshot, SnapshotMeta, Types, Vote, log_id};
+use crate::group::{GroupKind, LogId, RaftEntry, Snapshot, SnapshotMeta, TypeConfig, Vote, log_id};
+use crate::log_store::entry_trace;
 use crate::log_store::log_record::{decode_entry, decode_membership, encode_membership, encode_payload};
-use crate::log_store::trace_of;
 
-/// An append message carries entries of a few megabytes at most; beyond this it is none.
+/// Maximum size of an append request. Valid ones carry at most a few megabytes of entries.
 pub(crate) const MAX_APPEND_BYTES: usize = 64 << 20;
-/// Payloads up to this many bytes are copied into the message, larger ones are sent as they are.
-const COPY_BYTES: usize = 4 << 10;
+/// Payloads up to this size are copied into the message; larger ones are sent as separate chunks.
+const MAX_COPY_BYTES: usize = 4 << 10;
 const VOTE_BYTES: usize = 17;
 const LOG_ID_BYTES: usize = 17;
-/// Of an entry before its trace and payload.
-const ENTRY_HEAD_BYTES: usize = 22;
-/// Bytes of one [`put_answer`].
-pub(crate) const ANSWER_BYTES: usize = 1 + VOTE_BYTES;
+/// Size of an entry's header, which precedes its trace and payload.
+const ENTRY_HEADER_BYTES: usize = 22;
+/// Size of one response written by [`put_append_response`].
+pub(crate) const APPEND_RESPONSE_BYTES: usize = 1 + VOTE_BYTES;
 
-fn invalid(what: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("a peer sent {what}"))
+fn invalid(detail: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("malformed Raft message from peer: {detail}"))
 }
 
-fn need(bytes: &impl Buf, count: usize, what: &str) -> io::Result<()> {
-    if bytes.remaining() < count { Err(invalid(&format!("a message that ends within its {what}"))) } else { Ok(()) }
+fn ensure_remaining(bytes: &impl Buf, count: usize, field: &str) -> io::Result<()> {
+    if bytes.remaining() < count { Err(invalid(&format!("truncated {field}"))) } else { Ok(()) }
 }
 
 fn put_vote(out: &mut impl BufMut, vote: &Vote) {
@@ -55,7 +58,7 @@ fn put_vote(out: &mut impl BufMut, vote: &Vote) {
 }
 
 fn take_vote(bytes: &mut impl Buf) -> io::Result<Vote> {
-    need(bytes, VOTE_BYTES, "vote")?;
+    ensure_remaining(bytes, VOTE_BYTES, "vote")?;
     let (term, node, committed) = (bytes.get_u64_le(), bytes.get_u64_le(), bytes.get_u8() != 0);
     Ok(if committed { Vote::new_committed(term, node) } else { Vote::new(term, node) })
 }
@@ -67,58 +70,58 @@ fn put_log_id(out: &mut impl BufMut, id: Option<&LogId>) {
 }
 
 fn take_log_id(bytes: &mut impl Buf) -> io::Result<Option<LogId>> {
-    need(bytes, LOG_ID_BYTES, "log id")?;
-    let (there, term, index) = (bytes.get_u8() != 0, bytes.get_u64_le(), bytes.get_u64_le());
-    Ok(there.then(|| log_id(Term(term), LogIndex(index))))
+    ensure_remaining(bytes, LOG_ID_BYTES, "log id")?;
+    let (is_present, term, index) = (bytes.get_u8() != 0, bytes.get_u64_le(), bytes.get_u64_le());
+    Ok(is_present.then(|| log_id(Term(term), LogIndex(index))))
 }
 
-/// The chunks of an append message, in order; large payloads are not copied.
-pub(crate) fn append_chunks(request: &AppendEntriesRequest<Types>) -> Vec<Bytes> {
+/// Encodes an append request as a sequence of chunks, without copying large payloads.
+pub(crate) fn encode_append_request(request: &AppendEntriesRequest<TypeConfig>) -> Vec<Bytes> {
     let payloads: Vec<(u8, Bytes)> = request.entries.iter().map(|entry| encode_payload(&entry.payload)).collect();
     let length = VOTE_BYTES
         + 2 * LOG_ID_BYTES
         + 4
-        + payloads.iter().map(|(_, payload)| ENTRY_HEAD_BYTES + payload.len()).sum::<usize>()
+        + payloads.iter().map(|(_, payload)| ENTRY_HEADER_BYTES + payload.len()).sum::<usize>()
         + request.entries.iter().map(|entry| trace_bytes(entry).len()).sum::<usize>();
     let mut chunks = Vec::new();
-    let mut head = BytesMut::with_capacity(128);
-    head.put_u32_le(length as u32);
-    put_vote(&mut head, &request.vote);
-    put_log_id(&mut head, request.prev_log_id.as_ref());
-    put_log_id(&mut head, request.leader_commit.as_ref());
-    head.put_u32_le(request.entries.len() as u32);
+    let mut buffer = BytesMut::with_capacity(128);
+    buffer.put_u32_le(length as u32);
+    put_vote(&mut buffer, &request.vote);
+    put_log_id(&mut buffer, request.prev_log_id.as_ref());
+    put_log_id(&mut buffer, request.leader_commit.as_ref());
+    buffer.put_u32_le(request.entries.len() as u32);
     for (entry, (kind, payload)) in request.entries.iter().zip(payloads) {
-        head.put_u8(kind);
-        head.put_u64_le(entry.log_id.leader_id.term);
-        head.put_u64_le(entry.log_id.index);
-        head.put_u32_le(payload.len() as u32);
+        buffer.put_u8(kind);
+        buffer.put_u64_le(entry.log_id.leader_id.term);
+        buffer.put_u64_le(entry.log_id.index);
+        buffer.put_u32_le(payload.len() as u32);
         let trace = trace_bytes(entry);
-        head.put_u8(trace.len() as u8);
-        head.extend_from_slice(trace);
-        if payload.len() <= COPY_BYTES {
-            head.extend_from_slice(&payload);
+        buffer.put_u8(trace.len() as u8);
+        buffer.extend_from_slice(trace);
+        if payload.len() <= MAX_COPY_BYTES {
+            buffer.extend_from_slice(&payload);
         } else {
-            chunks.push(head.split().freeze());
+            chunks.push(buffer.split().freeze());
             chunks.push(payload);
         }
     }
-    if !head.is_empty() {
-        chunks.push(head.freeze());
+    if !buffer.is_empty() {
+        chunks.push(buffer.freeze());
     }
     chunks
 }
 
-/// What an entry says of its trace; one that is too long to be a trace is not told.
+/// Returns an entry's encoded trace context. One that is too long to be valid is omitted.
 fn trace_bytes(entry: &RaftEntry) -> &[u8] {
-    trace_of(entry).map(HeaderValue::as_bytes).filter(|trace| u8::try_from(trace.len()).is_ok()).unwrap_or_default()
+    entry_trace(entry).map(HeaderValue::as_bytes).filter(|trace| u8::try_from(trace.len()).is_ok()).unwrap_or_default()
 }
 
-/// Takes the next whole append message off the front of `bytes`, if it is there.
-pub(crate) fn take_append(kind: GroupKind, bytes: &mut BytesMut) -> io::Result<Option<AppendEntriesRequest<Types>>> {
+/// Removes and decodes the next append request from `bytes`. Returns `None` if it is incomplete.
+pub(crate) fn take_append_request(kind: GroupKind, bytes: &mut BytesMut) -> io::Result<Option<AppendEntriesRequest<TypeConfig>>> {
     let Some(length) = bytes.get(..4) else { return Ok(None) };
     let length = u32::from_le_bytes(length.try_into().expect("four bytes")) as usize;
     if length > MAX_APPEND_BYTES {
-        return Err(invalid("an append message that is too long"));
+        return Err(invalid("append request is too large"));
     }
     if bytes.len() < 4 + length {
         bytes.reserve(4 + length - bytes.len());
@@ -129,36 +132,37 @@ pub(crate) fn take_append(kind: GroupKind, bytes: &mut BytesMut) -> io::Result<O
     let vote = take_vote(&mut message)?;
     let prev_log_id = take_log_id(&mut message)?;
     let leader_commit = take_log_id(&mut message)?;
-    need(&message, 4, "number of entries")?;
+    ensure_remaining(&message, 4, "entry count")?;
     let count = message.get_u32_le() as usize;
-    let mut entries: Vec<RaftEntry> = Vec::with_capacity(count.min(message.remaining() / ENTRY_HEAD_BYTES));
+    let mut entries: Vec<RaftEntry> = Vec::with_capacity(count.min(message.remaining() / ENTRY_HEADER_BYTES));
     for _ in 0..count {
-        need(&message, ENTRY_HEAD_BYTES, "entry")?;
-        let (of, term, index) = (message.get_u8(), message.get_u64_le(), message.get_u64_le());
+        ensure_remaining(&message, ENTRY_HEADER_BYTES, "entry")?;
+        let (record_kind, term, index) = (message.get_u8(), message.get_u64_le(), message.get_u64_le());
         let (length, trace) = (message.get_u32_le() as usize, usize::from(message.get_u8()));
-        need(&message, trace, "trace")?;
+        ensure_remaining(&message, trace, "trace")?;
         let trace = message.split_to(trace);
-        need(&message, length, "payload")?;
-        let record = Record { kind: of, term: Term(term), index: LogIndex(index), payload: message.split_to(length) };
+        ensure_remaining(&message, length, "payload")?;
+        let record = Record { kind: record_kind, term: Term(term), index: LogIndex(index), payload: message.split_to(length) };
         let mut entry = decode_entry(kind, record)?;
         if !trace.is_empty()
             && let EntryPayload::Normal(proposal) = entry.payload
         {
-            let trace = HeaderValue::from_maybe_shared(trace).map_err(|_| invalid("a trace that is none"))?;
-            entry.payload = EntryPayload::Normal(proposal.traced(Some(trace)));
+            let trace = HeaderValue::from_maybe_shared(trace).map_err(|_| invalid("invalid trace context"))?;
+            entry.payload = EntryPayload::Normal(proposal.with_trace(Some(trace)));
         }
         entries.push(entry);
     }
     if message.has_remaining() {
-        return Err(invalid("an append message with more than its entries"));
+        return Err(invalid("trailing bytes in append request"));
     }
     Ok(Some(AppendEntriesRequest { vote, prev_log_id, entries, leader_commit }))
 }
 
-/// What a follower says to one append message; `None`: it takes no more, now or, where its group has ended, ever.
-pub(crate) fn put_answer(out: &mut BytesMut, answer: Option<&StreamAppendResult<Types>>) {
-    let end = out.len() + ANSWER_BYTES;
-    match answer {
+/// Encodes a follower's response to one append request. `None` means that it accepts no more
+/// entries, either for now or because its group has stopped.
+pub(crate) fn put_append_response(out: &mut BytesMut, response: Option<&StreamAppendResult<TypeConfig>>) {
+    let end = out.len() + APPEND_RESPONSE_BYTES;
+    match response {
         Some(Ok(upto)) => {
             out.put_u8(0);
             put_log_id(out, upto.as_ref());
@@ -176,25 +180,25 @@ pub(crate) fn put_answer(out: &mut BytesMut, answer: Option<&StreamAppendResult<
             out.put_bytes(0, VOTE_BYTES);
         }
     }
-    debug_assert_eq!(out.len(), end, "answers have one length");
+    debug_assert_eq!(out.len(), end, "responses have a fixed length");
 }
 
-/// Takes the next answer off the front of `bytes`, if it is there.
-pub(crate) fn take_answer(bytes: &mut BytesMut) -> io::Result<Option<StreamAppendResult<Types>>> {
-    if bytes.len() < ANSWER_BYTES {
+/// Removes and decodes the next append response from `bytes`. Returns `None` if it is incomplete.
+pub(crate) fn take_append_response(bytes: &mut BytesMut) -> io::Result<Option<StreamAppendResult<TypeConfig>>> {
+    if bytes.len() < APPEND_RESPONSE_BYTES {
         return Ok(None);
     }
-    let mut answer = bytes.split_to(ANSWER_BYTES);
-    match answer.get_u8() {
-        0 => Ok(Some(Ok(take_log_id(&mut answer)?))),
-        1 => Ok(Some(Err(StreamAppendError::Conflict(take_log_id(&mut answer)?.ok_or_else(|| invalid("a conflict without a place"))?)))),
-        2 => Ok(Some(Err(StreamAppendError::HigherVote(take_vote(&mut answer)?)))),
-        3 => Err(io::Error::other("the peer takes no more entries now, or its group has ended")),
-        _ => Err(invalid("an answer of an unknown kind")),
+    let mut response = bytes.split_to(APPEND_RESPONSE_BYTES);
+    match response.get_u8() {
+        0 => Ok(Some(Ok(take_log_id(&mut response)?))),
+        1 => Ok(Some(Err(StreamAppendError::Conflict(take_log_id(&mut response)?.ok_or_else(|| invalid("conflict without a log id"))?)))),
+        2 => Ok(Some(Err(StreamAppendError::HigherVote(take_vote(&mut response)?)))),
+        3 => Err(io::Error::other("the peer is not accepting entries, or its group has stopped")),
+        _ => Err(invalid("unknown response kind")),
     }
 }
 
-pub(crate) fn encode_ask(request: &VoteRequest<Types>) -> Bytes {
+pub(crate) fn encode_vote_request(request: &VoteRequest<TypeConfig>) -> Bytes {
     let mut out = BytesMut::with_capacity(VOTE_BYTES + LOG_ID_BYTES + 1);
     put_vote(&mut out, &request.vote);
     put_log_id(&mut out, request.last_log_id.as_ref());
@@ -202,14 +206,14 @@ pub(crate) fn encode_ask(request: &VoteRequest<Types>) -> Bytes {
     out.freeze()
 }
 
-pub(crate) fn decode_ask(mut bytes: Bytes) -> io::Result<VoteRequest<Types>> {
+pub(crate) fn decode_vote_request(mut bytes: Bytes) -> io::Result<VoteRequest<TypeConfig>> {
     let mut request = VoteRequest::new(take_vote(&mut bytes)?, take_log_id(&mut bytes)?);
-    need(&bytes, 1, "flags")?;
+    ensure_remaining(&bytes, 1, "flags")?;
     request.leadership_transfer = bytes.get_u8() != 0;
     Ok(request)
 }
 
-pub(crate) fn encode_granted(response: &VoteResponse<Types>) -> Bytes {
+pub(crate) fn encode_vote_response(response: &VoteResponse<TypeConfig>) -> Bytes {
     let mut out = BytesMut::with_capacity(VOTE_BYTES + LOG_ID_BYTES + 1);
     put_vote(&mut out, &response.vote);
     put_log_id(&mut out, response.last_log_id.as_ref());
@@ -217,13 +221,13 @@ pub(crate) fn encode_granted(response: &VoteResponse<Types>) -> Bytes {
     out.freeze()
 }
 
-pub(crate) fn decode_granted(mut bytes: Bytes) -> io::Result<VoteResponse<Types>> {
+pub(crate) fn decode_vote_response(mut bytes: Bytes) -> io::Result<VoteResponse<TypeConfig>> {
     let (vote, last_log_id) = (take_vote(&mut bytes)?, take_log_id(&mut bytes)?);
-    need(&bytes, 1, "flags")?;
+    ensure_remaining(&bytes, 1, "flags")?;
     Ok(VoteResponse { vote, vote_granted: bytes.get_u8() != 0, last_log_id })
 }
 
-/// A snapshot and the vote that it is sent under.
+/// Encodes a snapshot with the sender's vote.
 pub(crate) fn encode_snapshot(vote: &Vote, snapshot: &Snapshot) -> Bytes {
     let meta = &snapshot.meta;
     let membership = encode_membership(meta.last_membership.log_id().as_ref(), meta.last_membership.membership());
@@ -238,14 +242,14 @@ pub(crate) fn encode_snapshot(vote: &Vote, snapshot: &Snapshot) -> Bytes {
 
 pub(crate) fn decode_snapshot(mut bytes: Bytes) -> io::Result<(Vote, Snapshot)> {
     let (vote, last_log_id) = (take_vote(&mut bytes)?, take_log_id(&mut bytes)?);
-    need(&bytes, 4, "membership")?;
+    ensure_remaining(&bytes, 4, "membership")?;
     let length = bytes.get_u32_le() as usize;
-    need(&bytes, length, "membership")?;
+    ensure_remaining(&bytes, length, "membership")?;
     let last_membership = decode_membership(&bytes.split_to(length))?;
     Ok((vote, Snapshot { meta: SnapshotMeta { last_log_id, last_membership }, snapshot: bytes }))
 }
 
-pub(crate) fn encode_transfer(request: &TransferLeaderRequest<Types>) -> Bytes {
+pub(crate) fn encode_transfer(request: &TransferLeaderRequest<TypeConfig>) -> Bytes {
     let mut out = BytesMut::with_capacity(VOTE_BYTES + 8 + LOG_ID_BYTES);
     put_vote(&mut out, request.from_leader());
     out.put_u64_le(*request.to_node_id());
@@ -253,14 +257,14 @@ pub(crate) fn encode_transfer(request: &TransferLeaderRequest<Types>) -> Bytes {
     out.freeze()
 }
 
-pub(crate) fn decode_transfer(mut bytes: Bytes) -> io::Result<TransferLeaderRequest<Types>> {
+pub(crate) fn decode_transfer(mut bytes: Bytes) -> io::Result<TransferLeaderRequest<TypeConfig>> {
     let from = take_vote(&mut bytes)?;
-    need(&bytes, 8, "node")?;
+    ensure_remaining(&bytes, 8, "node")?;
     let to = bytes.get_u64_le();
     Ok(TransferLeaderRequest::new(from, to, take_log_id(&mut bytes)?))
 }
 
-/// A vote alone: how a member has voted, and what a snapshot is answered with.
+/// Encodes a vote by itself, as the response to a vote query or a snapshot.
 pub(crate) fn encode_vote(vote: &Vote) -> Bytes {
     let mut out = BytesMut::with_capacity(VOTE_BYTES);
     put_vote(&mut out, vote);
@@ -279,19 +283,19 @@ mod tests {
     use storage::entry::Entry;
 
     use super::*;
-    use crate::group::{Member, Membership, Proposal, StoredMembership};
+    use crate::group::{GroupMember, Membership, Proposal, StoredMembership};
 
-    fn request(sizes: &[usize]) -> AppendEntriesRequest<Types> {
+    fn request(sizes: &[usize]) -> AppendEntriesRequest<TypeConfig> {
         let entry = |(i, &rows): (usize, &usize)| {
             let mut bytes = Vec::new();
             let entry = match rows {
                 0 => Entry::Seal,
-                _ => Entry::Write(vec![wide_part(rows)]),
+                _ => Entry::Write(vec![write_with_rows(rows)]),
             };
             entry.encode(&mut bytes);
             RaftEntry {
                 log_id: log_id(Term(3), LogIndex(8 + i as u64)),
-                payload: EntryPayload::Normal(Proposal::shard(bytes.into(), entry).traced((i == 1).then(|| TRACE.clone()))),
+                payload: EntryPayload::Normal(Proposal::shard(bytes.into(), entry).with_trace((i == 1).then(|| TRACE.clone()))),
             }
         };
         AppendEntriesRequest {
@@ -302,17 +306,17 @@ mod tests {
         }
     }
 
-    fn wide_part(rows: usize) -> storage::WritePart {
+    fn write_with_rows(rows: usize) -> storage::ShardWrite {
         let mut batch = model::PointBatch::new(model::TableId(1), 1);
         let series = batch.push_series(model::SeriesKey::new([Some("phone-1")]).as_bytes());
         batch.row_series = vec![series; rows].into();
         batch.times = (0..rows as i64).map(|i| i * 7919 % 1_000_003).collect();
         let values = model::Values::F64((0..rows).map(|i| (i * 31 % 97) as f64 / 7.0).collect());
         batch.columns = vec![model::FieldColumn { id: model::ColumnId(1), values, valid: None }];
-        storage::WritePart {
-            origin: 1,
+        storage::ShardWrite {
+            producer_id: 1,
             sequence: 2,
-            arrived: model::Timestamp(3),
+            arrived_at: model::Timestamp(3),
             range_version: model::Epoch(1),
             retry_window: storage::entry::RetryWindow::Recent,
             batches: vec![batch],
@@ -321,74 +325,74 @@ mod tests {
 
     const TRACE: HeaderValue = HeaderValue::from_static("00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01");
 
-    fn bytes_of(entries: &[RaftEntry]) -> Vec<(LogId, Bytes, Option<HeaderValue>)> {
-        entries.iter().map(|e| (e.log_id, encode_payload(&e.payload).1, trace_of(e).cloned())).collect()
+    fn comparable(entries: &[RaftEntry]) -> Vec<(LogId, Bytes, Option<HeaderValue>)> {
+        entries.iter().map(|e| (e.log_id, encode_payload(&e.payload).1, entry_trace(e).cloned())).collect()
     }
 
     #[test]
-    fn append_messages_survive_their_bytes_in_pieces_of_any_size() {
+    fn append_requests_round_trip_in_chunks_of_any_size() {
         for sizes in [vec![], vec![0, 0], vec![2_000, 0, 3_000], vec![1, 2, 3]] {
             let request = request(&sizes);
-            let whole: Vec<u8> = append_chunks(&request).concat();
-            for piece in [1, 5, 1_000, whole.len().max(1)] {
+            let encoded: Vec<u8> = encode_append_request(&request).concat();
+            for chunk_size in [1, 5, 1_000, encoded.len().max(1)] {
                 let mut received = BytesMut::new();
-                let mut found = None;
-                for chunk in whole.chunks(piece) {
-                    assert!(found.is_none(), "a message is whole only at its end");
+                let mut decoded = None;
+                for chunk in encoded.chunks(chunk_size) {
+                    assert!(decoded.is_none(), "a message must not decode before its last byte");
                     received.extend_from_slice(chunk);
-                    found = take_append(GroupKind::Shard, &mut received).unwrap();
+                    decoded = take_append_request(GroupKind::Shard, &mut received).unwrap();
                 }
-                let found = found.expect("the message is whole");
-                assert_eq!((found.vote, found.prev_log_id, found.leader_commit), (request.vote, request.prev_log_id, None));
-                assert_eq!(bytes_of(&found.entries), bytes_of(&request.entries));
+                let decoded = decoded.expect("the message is complete");
+                assert_eq!((decoded.vote, decoded.prev_log_id, decoded.leader_commit), (request.vote, request.prev_log_id, None));
+                assert_eq!(comparable(&decoded.entries), comparable(&request.entries));
             }
         }
     }
 
     #[test]
-    fn broken_messages_are_errors_and_never_panics() {
-        let whole: Vec<u8> = append_chunks(&request(&[3, 0])).concat();
-        for cut in 4..whole.len() {
-            let mut bytes = BytesMut::from(&whole[..cut]);
+    fn malformed_messages_fail_without_panicking() {
+        let encoded: Vec<u8> = encode_append_request(&request(&[3, 0])).concat();
+        for cut in 4..encoded.len() {
+            let mut bytes = BytesMut::from(&encoded[..cut]);
             bytes[..4].copy_from_slice(&(cut as u32 - 4).to_le_bytes());
-            assert!(take_append(GroupKind::Shard, &mut bytes).is_err(), "cut at {cut}");
+            assert!(take_append_request(GroupKind::Shard, &mut bytes).is_err(), "cut at {cut}");
         }
         let mut huge = BytesMut::from(&u32::MAX.to_le_bytes()[..]);
-        assert!(take_append(GroupKind::Shard, &mut huge).is_err());
+        assert!(take_append_request(GroupKind::Shard, &mut huge).is_err());
     }
 
     #[test]
-    fn answers_survive_their_bytes() {
-        let answers: Vec<StreamAppendResult<Types>> = vec![
+    fn append_responses_round_trip() {
+        let responses: Vec<StreamAppendResult<TypeConfig>> = vec![
             Ok(None),
             Ok(Some(log_id(Term(1), LogIndex(2)))),
             Err(StreamAppendError::Conflict(log_id(Term(1), LogIndex(2)))),
             Err(StreamAppendError::HigherVote(Vote::new(9, 4))),
         ];
         let mut bytes = BytesMut::new();
-        answers.iter().for_each(|a| put_answer(&mut bytes, Some(a)));
-        for answer in &answers {
-            assert_eq!(take_answer(&mut bytes).unwrap().as_ref(), Some(answer));
+        responses.iter().for_each(|a| put_append_response(&mut bytes, Some(a)));
+        for response in &responses {
+            assert_eq!(take_append_response(&mut bytes).unwrap().as_ref(), Some(response));
         }
-        assert_eq!(take_answer(&mut bytes).unwrap(), None);
-        put_answer(&mut bytes, None);
-        assert!(take_answer(&mut bytes).is_err());
+        assert_eq!(take_append_response(&mut bytes).unwrap(), None);
+        put_append_response(&mut bytes, None);
+        assert!(take_append_response(&mut bytes).is_err());
     }
 
     #[test]
-    fn votes_survive_their_bytes() {
-        let mut ask = VoteRequest::new(Vote::new(9, 4), Some(log_id(Term(1), LogIndex(2))));
-        ask.leadership_transfer = true;
-        assert_eq!(decode_ask(encode_ask(&ask)).unwrap(), ask);
+    fn vote_messages_round_trip() {
+        let mut vote_request = VoteRequest::new(Vote::new(9, 4), Some(log_id(Term(1), LogIndex(2))));
+        vote_request.leadership_transfer = true;
+        assert_eq!(decode_vote_request(encode_vote_request(&vote_request)).unwrap(), vote_request);
         let granted = VoteResponse { vote: Vote::new_committed(9, 4), vote_granted: true, last_log_id: None };
-        assert_eq!(decode_granted(encode_granted(&granted)).unwrap(), granted);
-        assert!(decode_granted(Bytes::from_static(b"short")).is_err());
+        assert_eq!(decode_vote_response(encode_vote_response(&granted)).unwrap(), granted);
+        assert!(decode_vote_response(Bytes::from_static(b"short")).is_err());
     }
 
     #[test]
-    fn snapshots_and_transfers_survive_their_bytes() {
+    fn snapshots_and_transfers_round_trip() {
         let (vote, last) = (Vote::new_committed(9, 4), Some(log_id(Term(1), LogIndex(2))));
-        let member = Member { name: "n4".to_owned(), replica: ReplicaId(7), rpc: "n4:2559".to_owned() };
+        let member = GroupMember { name: "n4".to_owned(), replica: ReplicaId(7), rpc: "n4:2559".to_owned() };
         let membership = Membership::new(vec![BTreeSet::from([4])], BTreeMap::from([(4, member)])).unwrap();
         let meta = SnapshotMeta { last_log_id: last, last_membership: StoredMembership::new(last, membership) };
         let sent = Snapshot { meta, snapshot: Bytes::from_static(b"state") };
@@ -396,9 +400,9 @@ mod tests {
         for cut in 0..bytes.len() - sent.snapshot.len() {
             assert!(decode_snapshot(bytes.slice(..cut)).is_err(), "cut at {cut}");
         }
-        let (under, came) = decode_snapshot(bytes).unwrap();
-        assert_eq!((under, came.meta, came.snapshot), (vote, sent.meta, sent.snapshot));
-        let transfer: TransferLeaderRequest<Types> = TransferLeaderRequest::new(vote, 5, last);
+        let (decoded_vote, decoded) = decode_snapshot(bytes).unwrap();
+        assert_eq!((decoded_vote, decoded.meta, decoded.snapshot), (vote, sent.meta, sent.snapshot));
+        let transfer: TransferLeaderRequest<TypeConfig> = TransferLeaderRequest::new(vote, 5, last);
         assert_eq!(decode_transfer(encode_transfer(&transfer)).unwrap(), transfer);
     }
 }

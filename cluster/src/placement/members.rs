@@ -1,10 +1,16 @@
-//! Makes each group's members what the metadata says they should be: new ones first learn, then vote, then the others go.
+//! Membership controller: reconciles the members of each Raft group with the placement in the
+//! metadata. New members are added as learners and then promoted to voters, after which the old
+//! members are removed.
 //!
-//! Whoever leads a group does this for it, one step at a time, and looks again: a step that fails is not undone, the next
-//! look finds what is left to do. A leader that should not lead hands over to the one that should, once that one has the
-//! whole log and all files, and unless it has itself handed over what it led, to be stopped. Nobody goes before a majority of
-//! those that stay have all files. A leader that cannot do its work gives way to any member that can. Where members should be is decided
-//! elsewhere (`places.rs`).
+//! The leader of each group takes one step per poll. A failed step is not rolled back; the next
+//! poll determines what remains to be done. The following rules apply:
+//!
+//! - Leadership is transferred to the preferred leader once that node has the complete log and all
+//!   files, unless it is cordoned because it is about to stop.
+//! - No member is removed until a quorum of the remaining members has all files.
+//! - A leader that cannot do its work steps down in favor of any member that can.
+//!
+//! The placement itself is chosen in `controller/balancer.rs`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Weak;
@@ -17,355 +23,399 @@ use openraft::storage::RaftStateMachine;
 use openraft::{ChangeMembers, Raft, RaftMetrics};
 use tokio::time::Instant;
 
-use super::handed::Handed;
-use crate::forward::Leading;
-use crate::group::{GroupId, Member, Membership, Types};
+use super::handed::TransferBackoff;
+use crate::forward::ReplicaStatus;
+use crate::group::{GroupId, GroupMember, Membership, TypeConfig};
 use crate::metadata::command::Command;
-use crate::metadata::{self, State};
+use crate::metadata::{self, ClusterState};
 use crate::node::Cluster;
 use crate::nodes::{NodeInfo, NodeState};
-use crate::peer::Lane;
+use crate::peer::ConnectionClass;
 use crate::recover::is_superseded;
-use crate::replica::{CUT_OFF_AFTER, Replica};
-use crate::split::must_stay;
+use crate::replica::{PARTITION_TIMEOUT, Replica};
+use crate::split::is_membership_frozen;
 use crate::{Error, Result, placement};
 
-/// How often a leader looks.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// Between two words about the same shard's trouble.
-const TELL_AGAIN: Duration = Duration::from_secs(60);
-/// A member this near to the end of the log may vote, or lead: the rest is a moment's work.
-const NEAR_ENTRIES: u64 = 64;
-/// What a node says that is there and wants to lead nothing and to get no replicas; others say nothing.
-pub(crate) const RESTS: &str = "rests";
-/// How long a node may take to answer.
-pub(crate) const ASK_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a step of one group may hold up the others; what was begun goes on.
+/// Interval between reconciliation passes.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Minimum interval between warnings about the same shard.
+const WARN_INTERVAL: Duration = Duration::from_secs(60);
+/// Maximum lag, in log entries, at which a member may be promoted to voter or become the leader.
+const MAX_LAG_ENTRIES: u64 = 64;
+/// Liveness probe response of a cordoned node, which accepts neither leadership nor new replicas.
+/// Other nodes respond with an empty body.
+pub(crate) const CORDONED_RESPONSE: &str = "rests";
+/// Timeout of a probe request to another node.
+pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum time that one group's step may delay the other groups. A change that has started
+/// continues in the background.
 pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(5);
-/// Members that vote are asked for their replica's number at every Nth look.
-const LOOKS_PER_NUMBER: u64 = 20;
+/// The replica ids of voters are verified once in this many polls.
+const POLLS_PER_REPLICA_ID_CHECK: u64 = 20;
 
-/// Looks after the groups that this node leads, until it is gone.
-pub(crate) async fn keep(cluster: Weak<Cluster>) {
-    let mut looks = tokio::time::interval(LOOK_EVERY);
-    looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let mut seen = Seen::default();
+/// Reconciles the groups that this node leads, until the node is dropped.
+pub(crate) async fn run(cluster: Weak<Cluster>) {
+    let mut ticker = tokio::time::interval(POLL_INTERVAL);
+    ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut controller_state = MembershipState::default();
     loop {
-        looks.tick().await;
+        ticker.tick().await;
         let Some(cluster) = cluster.upgrade() else { return };
-        if cluster.metadata.state().has_given_up(cluster.node_id()) {
-            // It was away, and has heard of it only now. Whatever it still led, it led others that were given up.
-            cluster.shared.health.stop(metadata::given_up(&cluster.shared.me.name));
+        if cluster.metadata.state().is_removed(cluster.node_id()) {
+            // The node was removed while it was unreachable. Any group that it still leads consists
+            // of other removed nodes.
+            cluster.context.health.stop(metadata::removed_node_message(&cluster.context.local_node.name));
         }
-        cluster.look_after_shards(&mut seen).await;
-        cluster.register_if_forgotten().await;
-        // Who leads does so when it decides; a member that only follows has a log as well.
-        cluster.metadata.save_if_long().await;
+        cluster.reconcile_shards(&mut controller_state).await;
+        cluster.reregister_if_dropped().await;
+        // The leader saves snapshots when it proposes, but a follower's log grows too.
+        cluster.metadata.maybe_snapshot().await;
     }
 }
 
-/// What earlier looks saw.
+/// State that the membership controller carries between polls.
 #[derive(Default)]
-struct Seen {
-    /// Since when this node leads a shard.
-    leads: BTreeMap<ShardId, Instant>,
-    handed: Handed,
-    /// When it was last told that a shard's members are not where they should be.
-    told: BTreeMap<ShardId, Instant>,
-    /// Looks so far.
-    looks: u64,
+struct MembershipState {
+    /// Time at which this node became the leader of each shard.
+    leader_since: BTreeMap<ShardId, Instant>,
+    transfer_backoff: TransferBackoff,
+    /// Time of the last warning about each shard's membership.
+    last_warned: BTreeMap<ShardId, Instant>,
+    /// Number of polls so far.
+    polls: u64,
 }
 
 impl Cluster {
-    async fn look_after_shards(&self, seen: &mut Seen) {
+    async fn reconcile_shards(&self, controller_state: &mut MembershipState) {
         let state = self.metadata.state().clone();
-        seen.looks += 1;
-        let storage = state.nodes.keys().filter(|node| !placement::leaves(&state.nodes, node)).count();
-        self.shared.watchdog.note_dispensable(storage.min(state.replication as usize) >= 3);
-        // All are asked at once: one that is silent would hold up each shard.
-        let gives_way = self.gives_way();
-        let others = if gives_way { self.who_may_lead().await } else { BTreeSet::new() };
-        for slot in self.residents.all() {
-            let Ok(served) = &slot.served else { continue };
-            let (shard, replica) = (slot.shard, &served.replica);
+        controller_state.polls += 1;
+        let storage_nodes = state.nodes.keys().filter(|node| !placement::is_departing(&state.nodes, node)).count();
+        self.context.watchdog.set_dispensable(storage_nodes.min(state.replication as usize) >= 3);
+        // Probe all nodes once, concurrently. Otherwise an unresponsive node would delay every
+        // shard.
+        let should_step_down = self.should_step_down();
+        let eligible = if should_step_down { self.eligible_leaders().await } else { BTreeSet::new() };
+        for slot in self.replica_manager.all() {
+            let Ok(running) = &slot.state else { continue };
+            let (shard, replica) = (slot.shard, &running.replica);
             if !replica.raft().is_leader() {
-                seen.leads.remove(&shard);
-                seen.handed.note_leader(shard, replica.leader());
+                controller_state.leader_since.remove(&shard);
+                controller_state.transfer_backoff.record_leader(shard, replica.leader());
                 continue;
             }
-            // Whoever has stopped answers nothing, and who is led by it answers nothing either.
-            if replica.stopped().is_some() || !replica.is_named() {
+            // A stopped replica serves no requests, and while it is the leader its followers cannot
+            // either.
+            if replica.stop_reason().is_some() || !replica.is_in_membership() {
                 replica.raft().runtime_config().elect(false);
-                crate::group::hand_over(replica.raft(), &BTreeSet::new()).await;
+                crate::group::transfer_leadership(replica.raft(), &BTreeSet::new()).await;
                 continue;
             }
-            let asks_all = seen.looks.is_multiple_of(LOOKS_PER_NUMBER) || !seen.leads.contains_key(&shard);
-            let since = *seen.leads.entry(shard).or_insert_with(Instant::now);
+            let check_all =
+                controller_state.polls.is_multiple_of(POLLS_PER_REPLICA_ID_CHECK) || !controller_state.leader_since.contains_key(&shard);
+            let leader_since = *controller_state.leader_since.entry(shard).or_insert_with(Instant::now);
             let Some(placement) = state.placements.get(&shard) else { continue };
             let (raft, group) = (replica.raft(), GroupId::Shard(shard));
             let step = async {
-                // One that lacks files can flush nothing until it has fetched them.
-                if gives_way || replica.store().stats().behind > 0 {
-                    let able: Vec<NodeId> = placement.replicas.iter().copied().filter(|node| !gives_way || others.contains(node)).collect();
-                    if self.hand_to(raft, group, &able).await?.is_some() {
+                // A replica with missing files cannot flush until it has fetched them.
+                if should_step_down || replica.store().stats().edits_behind > 0 {
+                    let candidates: Vec<NodeId> =
+                        placement.replicas.iter().copied().filter(|node| !should_step_down || eligible.contains(node)).collect();
+                    if self.transfer_to_first_eligible(raft, group, &candidates).await?.is_some() {
                         return Ok(());
                     }
                 }
-                let Ok(_alone) = replica.changing().try_lock() else { return Ok(()) };
-                if must_stay(replica, &state) || self.correct_numbers(replica, &placement.replicas, asks_all).await? {
+                let Ok(_membership_guard) = replica.reconfig_lock().try_lock() else { return Ok(()) };
+                if is_membership_frozen(replica, &state) || self.remove_mismatched_replica(replica, &placement.replicas, check_all).await? {
                     return Ok(());
                 }
-                let first = placement.replicas.first().filter(|first| since.elapsed() >= seen.handed.settled(shard, **first));
-                if let Some(to) = self.step(raft, group, &placement.replicas, first.copied(), &state).await? {
-                    seen.handed.note_handed(shard, to);
-                    seen.leads.remove(&shard);
+                let preferred_leader = placement.replicas.first().filter(|preferred_leader| {
+                    leader_since.elapsed() >= controller_state.transfer_backoff.delay(shard, **preferred_leader)
+                });
+                if let Some(to) = self.reconcile_group(raft, group, &placement.replicas, preferred_leader.copied(), &state).await? {
+                    controller_state.transfer_backoff.record_transfer(shard, to);
+                    controller_state.leader_since.remove(&shard);
                 }
                 Ok(())
             };
-            let late = || Err(Error::NoLeader { shard });
-            let step = tokio::time::timeout(STEP_TIMEOUT, step).await.unwrap_or_else(|_| late());
+            let timed_out = || Err(Error::NoLeader { shard });
+            let step = tokio::time::timeout(STEP_TIMEOUT, step).await.unwrap_or_else(|_| timed_out());
             if let Err(error) = step {
-                if seen.told.get(&shard).is_none_or(|told| told.elapsed() >= TELL_AGAIN) {
-                    seen.told.insert(shard, Instant::now());
-                    tracing::warn!(%shard, %error, "its members are not yet where they should be; it is tried again");
+                if controller_state.last_warned.get(&shard).is_none_or(|last_warned| last_warned.elapsed() >= WARN_INTERVAL) {
+                    controller_state.last_warned.insert(shard, Instant::now());
+                    tracing::warn!(%shard, %error, "membership change failed; retrying");
                 } else {
-                    tracing::debug!(%shard, %error, "its members are not yet where they should be");
+                    tracing::debug!(%shard, %error, "membership change failed");
                 }
             }
         }
     }
 
-    /// Lets a member go whose replica is not the one that the membership names; the next look takes it in anew, with its own
-    /// number. Until then such a replica of three gets nothing from its group; of two it follows and votes (see `network::meant`).
-    /// What it is thought to have acknowledged may be what an earlier replica of its node did, so it is never renamed in place.
-    /// `true`: something is being done about it.
-    async fn correct_numbers(&self, replica: &Replica, should: &[NodeId], asks_all: bool) -> Result<bool> {
-        let (raft, group, me) = (replica.raft(), GroupId::Shard(replica.shard()), self.node_id());
+    /// Removes a member whose replica id differs from the id in the membership. The next poll adds
+    /// it again under its actual id. Returns `true` if a member was removed.
+    ///
+    /// Until then, such a replica receives nothing in a group of three. In a group of two it
+    /// follows and votes (see `network::meant`). The id is never updated in place, because the
+    /// entries that the member is believed to have acknowledged may have been acknowledged by an
+    /// earlier replica on its node.
+    async fn remove_mismatched_replica(&self, replica: &Replica, target_nodes: &[NodeId], check_all: bool) -> Result<bool> {
+        let (raft, group, local_id) = (replica.raft(), GroupId::Shard(replica.shard()), self.node_id());
         let metrics = raft.metrics().borrow_watched().clone();
         let membership = metrics.membership_config.membership().clone();
         let voters: BTreeSet<u64> = membership.voter_ids().collect();
         if membership.get_joint_config().len() > 1 {
             return Ok(false);
         }
-        for &node in should.iter().filter(|node| **node != me && (asks_all || !voters.contains(&node.0))) {
+        for &node in target_nodes.iter().filter(|node| **node != local_id && (check_all || !voters.contains(&node.0))) {
             let Some(member) = membership.get_node(&node.0) else { continue };
-            // One that does not answer may be what it was.
-            let Some(number) = self.replica_at(group, node).await else { continue };
-            if number == member.replica {
+            // An unreachable member may still have the expected replica.
+            let Some(replica_id) = self.probe_replica_id(group, node).await else { continue };
+            if replica_id == member.replica {
                 continue;
             }
-            let rest: BTreeSet<u64> = voters.iter().copied().filter(|id| *id != node.0).collect();
-            if !rest.iter().all(|id| *id == me.0 || near(&metrics, *id)) {
+            let remaining_voters: BTreeSet<u64> = voters.iter().copied().filter(|id| *id != node.0).collect();
+            if !remaining_voters.iter().all(|id| *id == local_id.0 || is_caught_up(&metrics, *id)) {
                 continue;
             }
-            // Those that are left decide this, and everything after it.
-            let reached = futures::future::join_all(rest.iter().map(|id| self.in_reach(NodeId(*id)))).await;
-            if reached.contains(&false) {
+            // The remaining voters must commit this change and all later entries.
+            let reachable = futures::future::join_all(remaining_voters.iter().map(|id| self.is_reachable(NodeId(*id)))).await;
+            if reachable.contains(&false) {
                 continue;
             }
-            tracing::warn!(%group, node = member.name, "a member has another replica than its group thinks: it is taken in anew");
+            tracing::warn!(%group, node = member.name, "replica id does not match the membership; re-adding the member");
             let change = match voters.contains(&node.0) {
-                true => ChangeMembers::ReplaceAllVoters(rest),
+                true => ChangeMembers::ReplaceAllVoters(remaining_voters),
                 false => ChangeMembers::RemoveNodes(BTreeSet::from([node.0])),
             };
-            let failed = |why: String| Error::Stopped { what: format!("a change of members of group {group}"), why };
-            raft.change_membership(change, false).await.map_err(|e| failed(e.to_string()))?;
+            let to_error = |reason: String| Error::Stopped { group: format!("membership change of group {group}"), reason };
+            raft.change_membership(change, false).await.map_err(|e| to_error(e.to_string()))?;
             return Ok(true);
         }
         Ok(false)
     }
 
-    /// One step of a group towards the members that it should have, and to being led by the `first`. Whom it was handed to, if that was the
-    /// step.
-    pub(crate) async fn step<SM>(
+    /// Takes one step that brings a group's membership closer to `target_nodes` and its leadership
+    /// to `preferred_leader`. Returns the new leader if the step was a leadership transfer.
+    pub(crate) async fn reconcile_group<SM>(
         &self,
-        raft: &Raft<Types, SM>,
+        raft: &Raft<TypeConfig, SM>,
         group: GroupId,
-        should: &[NodeId],
-        first: Option<NodeId>,
-        state: &State,
+        target_nodes: &[NodeId],
+        preferred_leader: Option<NodeId>,
+        state: &ClusterState,
     ) -> Result<Option<NodeId>>
     where
-        SM: RaftStateMachine<Types>,
+        SM: RaftStateMachine<TypeConfig>,
     {
-        let me = self.node_id();
-        let failed = |what: &str, why: String| Error::Stopped { what: format!("{what} of group {group}"), why };
+        let local_id = self.node_id();
+        let to_error = |what: &str, reason: String| Error::Stopped { group: format!("{what} of group {group}"), reason };
         let metrics = raft.metrics().borrow_watched().clone();
         let membership = metrics.membership_config.membership().clone();
         let voters: BTreeSet<u64> = membership.voter_ids().collect();
-        let known: BTreeSet<u64> = membership.nodes().map(|(id, _)| *id).collect();
-        let should_ids: BTreeSet<u64> = should.iter().map(|node| node.0).collect();
+        let members: BTreeSet<u64> = membership.nodes().map(|(id, _)| *id).collect();
+        let target_ids: BTreeSet<u64> = target_nodes.iter().map(|node| node.0).collect();
         let is_joint = membership.get_joint_config().len() > 1;
-        // Half of an earlier change is done. While it is, nobody is told who votes, and a move that gets no further is not taken back.
-        if is_joint && !should_ids.is_subset(&voters) {
-            let rest = ChangeMembers::AddVoterIds(BTreeSet::from([me.0]));
-            return raft.change_membership(rest, false).await.map(|_| None).map_err(|e| failed("a change of members", e.to_string()));
+        // Complete an earlier change that stopped in joint consensus. In that state no voters are
+        // reported, so a stalled move would never be reverted.
+        if is_joint && !target_ids.is_subset(&voters) {
+            let finish_joint_change = ChangeMembers::AddVoterIds(BTreeSet::from([local_id.0]));
+            return raft
+                .change_membership(finish_joint_change, false)
+                .await
+                .map(|_| None)
+                .map_err(|e| to_error("membership change", e.to_string()));
         }
-        if let Some(&new) = should.iter().find(|node| !known.contains(&node.0)) {
-            let Some(info) = state.nodes.get(&new) else { return Ok(None) };
-            // It must have opened its replica: the membership carries the replica's own number.
-            let Some(replica) = self.replica_to_take_in(group, info, metrics.current_term).await? else { return Ok(None) };
-            let member = Member { name: info.name.clone(), replica, rpc: info.rpc.clone() };
-            tracing::info!(%group, node = info.name, "a new member learns the log");
-            raft.add_learner(new.0, member, false).await.map_err(|e| failed("a learner", e.to_string()))?;
+        if let Some(&new_node) = target_nodes.iter().find(|node| !members.contains(&node.0)) {
+            let Some(info) = state.nodes.get(&new_node) else { return Ok(None) };
+            // The node must have opened its replica, because the membership stores the replica id.
+            let Some(replica) = self.probe_joinable_replica(group, info, metrics.current_term).await? else { return Ok(None) };
+            let member = GroupMember { name: info.name.clone(), replica, rpc: info.rpc.clone() };
+            tracing::info!(%group, node = info.name, "adding learner");
+            raft.add_learner(new_node.0, member, false).await.map_err(|e| to_error("learner addition", e.to_string()))?;
             return Ok(None);
         }
-        // The one who leads votes to the end: it first hands over.
-        let wanted: BTreeSet<u64> = should_ids.iter().copied().chain((!should_ids.contains(&me.0)).then_some(me.0)).collect();
-        if voters != wanted || is_joint {
-            let whole = self.whole(group, &should_ids).await;
-            let ready = should_ids.iter().all(|id| voters.contains(id) || (near(&metrics, *id) && whole.contains(id)));
-            // Files that only those have who leave would be gone with them.
-            let may_leave = voters.is_subset(&wanted) || whole.len() > should_ids.len() / 2;
-            // Of two, one that was emptied counts only while no larger set does: it is taken in anew first, or nothing could be decided.
-            let joins_two = group != GroupId::Metadata && !is_joint && voters.len() == 2 && wanted.len() > 2;
-            if ready && may_leave && (!joins_two || self.have_their_replicas(group, &membership).await) {
-                let change = ChangeMembers::ReplaceAllVoters(wanted.clone());
-                raft.change_membership(change, false).await.map_err(|e| failed("a change of members", e.to_string()))?;
-                tracing::info!(%group, ?wanted, "the members that vote have changed");
+        // The leader remains a voter until it has transferred leadership.
+        let next_voters: BTreeSet<u64> =
+            target_ids.iter().copied().chain((!target_ids.contains(&local_id.0)).then_some(local_id.0)).collect();
+        if voters != next_voters || is_joint {
+            let complete = self.members_with_all_files(group, &target_ids).await;
+            let ready = target_ids.iter().all(|id| voters.contains(id) || (is_caught_up(&metrics, *id) && complete.contains(id)));
+            // Files that exist only on departing members would be lost with them.
+            let can_remove_voters = voters.is_subset(&next_voters) || complete.len() > target_ids.len() / 2;
+            // A wiped replica counts as a voter only in a group of two. It must be re-added before
+            // the group grows, or nothing could be committed.
+            let grows_from_two = group != GroupId::Metadata && !is_joint && voters.len() == 2 && next_voters.len() > 2;
+            if ready && can_remove_voters && (!grows_from_two || self.voters_have_expected_replicas(group, &membership).await) {
+                let change = ChangeMembers::ReplaceAllVoters(next_voters.clone());
+                raft.change_membership(change, false).await.map_err(|e| to_error("membership change", e.to_string()))?;
+                tracing::info!(%group, ?next_voters, "voters changed");
                 return Ok(None);
             }
         }
-        // Any change ends a joint one, perhaps without the one who leads.
-        if let Some(stranger) = known.iter().find(|id| !is_joint && !wanted.contains(id) && !voters.contains(id)) {
-            raft.change_membership(ChangeMembers::RemoveNodes(BTreeSet::from([*stranger])), false)
+        // Skip this in joint consensus: any change would end it, possibly removing the leader.
+        if let Some(obsolete_member) = members.iter().find(|id| !is_joint && !next_voters.contains(id) && !voters.contains(id)) {
+            raft.change_membership(ChangeMembers::RemoveNodes(BTreeSet::from([*obsolete_member])), false)
                 .await
-                .map_err(|e| failed("the end of a member", e.to_string()))?;
+                .map_err(|e| to_error("member removal", e.to_string()))?;
             return Ok(None);
         }
-        // Whoever leaves goes, though the first of the others cannot lead.
-        self.hand_to(raft, group, if should_ids.contains(&me.0) { first.as_slice() } else { should }).await
+        // A departing leader transfers to any target node, even if the preferred leader is not
+        // eligible.
+        self.transfer_to_first_eligible(
+            raft,
+            group,
+            if target_ids.contains(&local_id.0) { preferred_leader.as_slice() } else { target_nodes },
+        )
+        .await
     }
 
-    /// Hands a group to the first of some other nodes that can lead it at once, and says which.
-    pub(crate) async fn hand_to<SM>(&self, raft: &Raft<Types, SM>, group: GroupId, nodes: &[NodeId]) -> Result<Option<NodeId>>
+    /// Transfers leadership to the first of `nodes` that can take over immediately, and returns
+    /// that node.
+    pub(crate) async fn transfer_to_first_eligible<SM>(
+        &self,
+        raft: &Raft<TypeConfig, SM>,
+        group: GroupId,
+        nodes: &[NodeId],
+    ) -> Result<Option<NodeId>>
     where
-        SM: RaftStateMachine<Types>,
+        SM: RaftStateMachine<TypeConfig>,
     {
         let metrics = raft.metrics().borrow_watched().clone();
-        // It may have handed over already, and not have heard of its successor.
-        if metrics.last_quorum_acked.is_none_or(|at| openraft::Instant::elapsed(&at.into_inner()) > CUT_OFF_AFTER) {
+        // This node may have transferred leadership already without having learned of its
+        // successor.
+        if metrics.last_quorum_acked.is_none_or(|at| openraft::Instant::elapsed(&at.into_inner()) > PARTITION_TIMEOUT) {
             return Ok(None);
         }
-        let votes = |node: NodeId| metrics.membership_config.voter_ids().any(|voter| voter == node.0);
-        for &to in nodes.iter().filter(|node| **node != self.node_id() && votes(**node) && near(&metrics, node.0)) {
-            if self.may_lead(to).await && self.whole(group, &BTreeSet::from([to.0])).await.contains(&to.0) {
-                // A leader that has handed over leads no more, whether another is elected or not.
-                if self.cannot_vote() && !self.others_can_elect(metrics.membership_config.membership()).await {
+        let is_voter = |node: NodeId| metrics.membership_config.voter_ids().any(|voter| voter == node.0);
+        for &to in nodes.iter().filter(|node| **node != self.node_id() && is_voter(**node) && is_caught_up(&metrics, node.0)) {
+            if self.is_leader_eligible(to).await && self.members_with_all_files(group, &BTreeSet::from([to.0])).await.contains(&to.0) {
+                // After a transfer this node is no longer the leader, even if no successor is
+                // elected.
+                if self.cannot_vote() && !self.others_have_quorum(metrics.membership_config.membership()).await {
                     break;
                 }
-                tracing::info!(%group, node = %to, "leadership is handed over");
-                let failed = |why: String| Error::Stopped { what: format!("a change of leader of group {group}"), why };
-                return raft.trigger().transfer_leader(to.0).await.map(|()| Some(to)).map_err(|e| failed(e.to_string()));
+                tracing::info!(%group, node = %to, "transferring leadership");
+                let to_error = |reason: String| Error::Stopped { group: format!("leadership transfer of group {group}"), reason };
+                return raft.trigger().transfer_leader(to.0).await.map(|()| Some(to)).map_err(|e| to_error(e.to_string()));
             }
         }
         Ok(None)
     }
 
-    /// Whether the other voters of a group that answer are a majority.
-    async fn others_can_elect(&self, membership: &Membership) -> bool {
+    /// Returns `true` if the other reachable voters form a quorum.
+    async fn others_have_quorum(&self, membership: &Membership) -> bool {
         let others = membership.voter_ids().filter(|id| *id != self.node_id().0);
-        let asked = others.map(|id| async move { self.in_reach(NodeId(id)).await.then_some(id) });
-        let there: BTreeSet<u64> = futures::future::join_all(asked).await.into_iter().flatten().collect();
-        membership.get_joint_config().iter().all(|voters| voters.intersection(&there).count() > voters.len() / 2)
+        let probes = others.map(|id| async move { self.is_reachable(NodeId(id)).await.then_some(id) });
+        let reachable: BTreeSet<u64> = futures::future::join_all(probes).await.into_iter().flatten().collect();
+        membership.get_joint_config().iter().all(|voters| voters.intersection(&reachable).count() > voters.len() / 2)
     }
 
-    /// Whether the voters of a group answer, each with the replica that the membership names.
-    async fn have_their_replicas(&self, group: GroupId, membership: &Membership) -> bool {
+    /// Returns `true` if every voter is reachable and has the replica recorded in the membership.
+    async fn voters_have_expected_replicas(&self, group: GroupId, membership: &Membership) -> bool {
         let voters = membership.voter_ids().filter_map(|id| Some((NodeId(id), membership.get_node(&id)?.replica)));
-        let asked = voters.map(|(node, replica)| async move { self.replica_at(group, node).await == Some(replica) });
-        futures::future::join_all(asked).await.into_iter().all(|has| has)
+        let probes = voters.map(|(node, replica)| async move { self.probe_replica_id(group, node).await == Some(replica) });
+        futures::future::join_all(probes).await.into_iter().all(|matches| matches)
     }
 
-    /// Those of a group's members that have all files of their shard. A log that is whole does not say so: a member that could not
-    /// get a file goes on without it.
-    async fn whole(&self, group: GroupId, members: &BTreeSet<u64>) -> BTreeSet<u64> {
+    /// Returns the subset of `members` that have all data files of the shard. A complete log does
+    /// not imply this, because a member that fails to fetch a file continues without it.
+    async fn members_with_all_files(&self, group: GroupId, members: &BTreeSet<u64>) -> BTreeSet<u64> {
         let GroupId::Shard(shard) = group else { return members.clone() };
-        let newest = self.residents.get(shard).and_then(|slot| slot.replica().ok()?.newest_files());
-        let Some(newest) = newest else { return BTreeSet::new() };
-        let asked = members.iter().map(|&id| async move {
-            let leading = self.leading_at(shard, NodeId(id)).await?;
-            (leading.replica.is_some() && leading.has.is_none_or(|has| has.whole >= Some(newest))).then_some(id)
+        let latest_files_index = self.replica_manager.get(shard).and_then(|slot| slot.replica().ok()?.last_manifest_index());
+        let Some(latest_files_index) = latest_files_index else { return BTreeSet::new() };
+        let probes = members.iter().map(|&id| async move {
+            let status = self.probe_replica_status(shard, NodeId(id)).await?;
+            (status.replica.is_some() && status.progress.is_none_or(|progress| progress.complete_index >= Some(latest_files_index)))
+                .then_some(id)
         });
-        futures::future::join_all(asked).await.into_iter().flatten().collect()
+        futures::future::join_all(probes).await.into_iter().flatten().collect()
     }
 
-    /// The same as [`replica_at`](Cluster::replica_at) for a group that is led in this term; an error where that replica first has to begin anew.
-    async fn replica_to_take_in(&self, group: GroupId, node: &NodeInfo, term: u64) -> Result<Option<model::ReplicaId>> {
-        let GroupId::Shard(shard) = group else { return Ok(self.replica_at(group, node.id).await) };
-        let Some(there) = self.leading_at(shard, node.id).await else { return Ok(None) };
-        if there.last.is_some_and(|(last, _)| is_superseded(last, term)) {
-            let why =
-                "its replica is from before the shard was recovered; if it does not begin anew by itself, move the shard to another node";
-            return Err(Error::PeerFailed { node: node.name.clone(), why: why.to_owned() });
+    /// Like [`probe_replica_id`](Cluster::probe_replica_id), for a group whose leader is in `term`.
+    /// Fails if the replica predates an unsafe recovery and must be rebuilt first.
+    async fn probe_joinable_replica(&self, group: GroupId, node: &NodeInfo, term: u64) -> Result<Option<model::ReplicaId>> {
+        let GroupId::Shard(shard) = group else { return Ok(self.probe_replica_id(group, node.id).await) };
+        let Some(status) = self.probe_replica_status(shard, node.id).await else { return Ok(None) };
+        if status.last_log_id.is_some_and(|(last, _)| is_superseded(last, term)) {
+            let reason =
+                "its replica predates the recovery of the shard; if it is not rebuilt automatically, move the shard to another node";
+            return Err(Error::PeerFailed { node: node.name.clone(), reason: reason.to_owned() });
         }
-        Ok(there.replica)
+        Ok(status.replica)
     }
 
-    /// The number of a node's replica, once it is open there.
-    async fn replica_at(&self, group: GroupId, node: NodeId) -> Option<model::ReplicaId> {
+    /// Returns the id of the replica on `node`, or `None` if it is not open there.
+    async fn probe_replica_id(&self, group: GroupId, node: NodeId) -> Option<model::ReplicaId> {
         match group {
-            GroupId::Metadata => Some(self.shared.founding_replica(group, node)),
-            GroupId::Shard(shard) => self.leading_at(shard, node).await?.replica,
+            GroupId::Metadata => Some(self.context.initial_replica_id(group, node)),
+            GroupId::Shard(shard) => self.probe_replica_status(shard, node).await?.replica,
         }
     }
 
-    pub(crate) async fn leading_at(&self, shard: ShardId, node: NodeId) -> Option<Leading> {
-        self.leading_within(shard, node, ASK_TIMEOUT).await
+    /// Returns the status of the replica of `shard` on `node`, or `None` if the probe fails.
+    pub(crate) async fn probe_replica_status(&self, shard: ShardId, node: NodeId) -> Option<ReplicaStatus> {
+        self.probe_replica_status_with_timeout(shard, node, PROBE_TIMEOUT).await
     }
 
-    pub(crate) async fn leading_within(&self, shard: ShardId, node: NodeId, patience: Duration) -> Option<Leading> {
+    pub(crate) async fn probe_replica_status_with_timeout(&self, shard: ShardId, node: NodeId, timeout: Duration) -> Option<ReplicaStatus> {
         if node == self.node_id() {
-            return self.leading(shard).await.ok();
+            return self.local_replica_status(shard).await.ok();
         }
         let peers = self.peers.as_ref()?;
         let path = format!("/peer/v1/shards/{shard}/leader");
-        let answer = tokio::time::timeout(patience, peers.call(node, Lane::Asks, &path, "")).await.ok()?.ok()?;
-        serde_json::from_slice(&answer).ok()
+        let response = tokio::time::timeout(timeout, peers.call(node, ConnectionClass::Requests, &path, "")).await.ok()?.ok()?;
+        serde_json::from_slice(&response).ok()
     }
 
-    /// Whether a node answers.
-    pub(crate) async fn in_reach(&self, node: NodeId) -> bool {
-        node == self.node_id() || self.sign_of_life(node, ASK_TIMEOUT).await.is_some()
+    /// Returns `true` if `node` responds to a liveness probe.
+    pub(crate) async fn is_reachable(&self, node: NodeId) -> bool {
+        node == self.node_id() || self.probe_liveness(node, PROBE_TIMEOUT).await.is_some()
     }
 
-    /// Whether another node answers and may be given something to lead.
-    pub(crate) async fn may_lead(&self, node: NodeId) -> bool {
-        self.sign_of_life(node, ASK_TIMEOUT).await.is_some_and(|sign| sign != RESTS)
+    /// Returns `true` if the peer `node` is reachable and not cordoned.
+    pub(crate) async fn is_leader_eligible(&self, node: NodeId) -> bool {
+        self.probe_liveness(node, PROBE_TIMEOUT).await.is_some_and(|response| response != CORDONED_RESPONSE)
     }
 
-    /// The other storage nodes of which that is so.
-    pub(crate) async fn who_may_lead(&self) -> BTreeSet<NodeId> {
+    /// Returns the other storage nodes that are reachable and not cordoned.
+    pub(crate) async fn eligible_leaders(&self) -> BTreeSet<NodeId> {
         let is_other = |node: &NodeInfo| node.roles.storage && node.state != NodeState::Gone && node.id != self.node_id();
-        let asked = self.nodes().into_iter().filter(is_other).map(|node| async move { (node.id, self.may_lead(node.id).await) });
-        futures::future::join_all(asked).await.into_iter().filter_map(|(node, may_lead)| may_lead.then_some(node)).collect()
+        let probes = self.nodes().into_iter().filter(is_other).map(|node| async move { (node.id, self.is_leader_eligible(node.id).await) });
+        futures::future::join_all(probes)
+            .await
+            .into_iter()
+            .filter_map(|(node, is_leader_eligible)| is_leader_eligible.then_some(node))
+            .collect()
     }
 
-    pub(crate) async fn sign_of_life(&self, node: NodeId, patience: Duration) -> Option<Bytes> {
-        let call = self.peers.as_ref()?.call(node, Lane::Votes, "/peer/v1/alive", "");
-        tokio::time::timeout(patience, call).await.ok()?.ok()
+    /// Sends a liveness probe to `node`. Returns the response body, or `None` if the probe fails.
+    pub(crate) async fn probe_liveness(&self, node: NodeId, timeout: Duration) -> Option<Bytes> {
+        let call = self.peers.as_ref()?.call(node, ConnectionClass::Votes, "/peer/v1/alive", "");
+        tokio::time::timeout(timeout, call).await.ok()?.ok()
     }
 
-    /// A node that was out of reach for too long and has nothing was forgotten: it says that it is there. Another that has
-    /// its name meanwhile keeps it.
-    async fn register_if_forgotten(&self) {
+    /// Registers this node again if it was dropped from the metadata, which happens to a node
+    /// without replicas that is unreachable for too long. Does nothing if another node has taken
+    /// its name in the meantime.
+    async fn reregister_if_dropped(&self) {
         let state = self.metadata.state().clone();
-        let me = &self.shared.me;
-        if state.cluster.is_none() || state.nodes.values().any(|node| node.id == me.id || (node.name == me.name && !node.given_up)) {
+        let local_node = &self.context.local_node;
+        if state.cluster.is_none()
+            || state.nodes.values().any(|node| node.id == local_node.id || (node.name == local_node.name && !node.is_removed))
+        {
             return;
         }
-        if let Err(error) = self.metadata.decide(Command::Register(me.clone())).await {
-            tracing::debug!(%error, "the cluster has forgotten this node; it is told again");
+        if let Err(error) = self.metadata.propose(Command::Register(local_node.clone())).await {
+            tracing::debug!(%error, "failed to re-register this node; retrying");
         }
     }
 }
 
-/// Whether a member has nearly the whole log.
-pub(crate) fn near(metrics: &RaftMetrics<Types>, id: u64) -> bool {
+/// Returns `true` if member `id` lags the leader by at most `MAX_LAG_ENTRIES`.
+pub(crate) fn is_caught_up(metrics: &RaftMetrics<TypeConfig>, id: u64) -> bool {
     let Some(replication) = &metrics.replication else { return false };
     let last = metrics.last_log_index.unwrap_or(0);
     match replication.get(&id) {
-        Some(Some(matched)) => matched.index + NEAR_ENTRIES >= last,
+        Some(Some(matched)) => matched.index + MAX_LAG_ENTRIES >= last,
         _ => false,
     }
 }

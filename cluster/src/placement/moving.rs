@@ -1,6 +1,8 @@
-//! Whether a shard on its way gets further, as the leader of the metadata group sees it from look to look. Pure.
+//! Stall detection for replica moves, based on the progress that the metadata leader observes at
+//! each poll. Performs no I/O.
 //!
-//! Each new replica is watched by itself: one that follows a shard that is written gets further for ever, beside one that has no room.
+//! Each new replica is tracked separately. Otherwise a replica that keeps following an active shard
+//! would mask another one whose disk is full.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,53 +10,58 @@ use std::time::Duration;
 use model::NodeId;
 use tokio::time::Instant;
 
-use crate::forward::Has;
+use crate::forward::ReplicaProgress;
 
-/// From where to where a shard goes. Another way begins with new patience.
+/// Source and destination of a move. The stall timer restarts when any field changes.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Way {
+pub(crate) struct MoveAttempt {
     pub(crate) voters: Vec<NodeId>,
-    /// The nodes that are to have it and do not vote yet.
-    pub(crate) new: Vec<NodeId>,
-    /// How often those were started, together.
-    pub(crate) starts: u64,
+    /// The target nodes that are not voters yet.
+    pub(crate) new_nodes: Vec<NodeId>,
+    /// Sum of the incarnations of `new_nodes`. It changes when one of them restarts.
+    pub(crate) incarnation_sum: u64,
 }
 
-/// How far a shard is on its way.
-pub(crate) struct Moving {
-    way: Way,
-    /// The most that each new replica has had, and when it last got more or lacked nothing.
-    replicas: BTreeMap<NodeId, (Has, Instant)>,
-    /// When any of them last got more.
-    since: Instant,
+/// Progress of one replica move.
+pub(crate) struct MoveProgress {
+    attempt: MoveAttempt,
+    /// The highest progress of each new replica, and the last time it advanced or was caught up.
+    replicas: BTreeMap<NodeId, (ReplicaProgress, Instant)>,
+    /// The last time any new replica advanced.
+    last_progress: Instant,
 }
 
-impl Moving {
-    pub(crate) fn new(way: Way, now: Instant) -> Moving {
-        Moving { replicas: way.new.iter().map(|&node| (node, (Has::default(), now))).collect(), way, since: now }
-    }
-
-    pub(crate) fn is_on(&self, way: &Way) -> bool {
-        self.way == *way
-    }
-
-    /// Takes note of what a new replica has, and what its leader had a moment before.
-    pub(crate) fn note(&mut self, node: NodeId, has: Has, leader: Has, now: Instant) {
-        let Some((had, since)) = self.replicas.get_mut(&node) else { return };
-        if had.most(has) != *had {
-            (*had, *since, self.since) = (had.most(has), now, now);
-        } else if leader.whole.is_some() && has.whole >= leader.whole {
-            *since = now;
+impl MoveProgress {
+    pub(crate) fn new(attempt: MoveAttempt, now: Instant) -> MoveProgress {
+        MoveProgress {
+            replicas: attempt.new_nodes.iter().map(|&node| (node, (ReplicaProgress::default(), now))).collect(),
+            attempt,
+            last_progress: now,
         }
     }
 
-    /// The new replicas that lack something and have got nothing for so long; all of them where nothing has happened at all. `None`:
-    /// the shard gets on.
-    pub(crate) fn held_up_by(&self, patience: Duration, now: Instant) -> Option<Vec<NodeId>> {
-        let stuck: Vec<NodeId> = self.replicas.iter().filter(|(_, (_, since))| now - *since >= patience).map(|(node, _)| *node).collect();
-        match stuck.is_empty() {
-            true => (now - self.since >= patience).then(|| self.way.new.clone()),
-            false => Some(stuck),
+    pub(crate) fn tracks(&self, attempt: &MoveAttempt) -> bool {
+        self.attempt == *attempt
+    }
+
+    /// Records the progress of a new replica, along with the leader's progress sampled just before.
+    pub(crate) fn record(&mut self, node: NodeId, progress: ReplicaProgress, leader: ReplicaProgress, now: Instant) {
+        let Some((best, last_progress)) = self.replicas.get_mut(&node) else { return };
+        if best.field_max(progress) != *best {
+            (*best, *last_progress, self.last_progress) = (best.field_max(progress), now, now);
+        } else if leader.complete_index.is_some() && progress.complete_index >= leader.complete_index {
+            *last_progress = now;
+        }
+    }
+
+    /// Returns the new replicas that are behind and have not advanced within `timeout`, or all new
+    /// replicas if the move has made no progress at all. Returns `None` if the move is progressing.
+    pub(crate) fn stalled_nodes(&self, timeout: Duration, now: Instant) -> Option<Vec<NodeId>> {
+        let stalled: Vec<NodeId> =
+            self.replicas.iter().filter(|(_, (_, last_progress))| now - *last_progress >= timeout).map(|(node, _)| *node).collect();
+        match stalled.is_empty() {
+            true => (now - self.last_progress >= timeout).then(|| self.attempt.new_nodes.clone()),
+            false => Some(stalled),
         }
     }
 }
@@ -65,27 +72,34 @@ mod tests {
 
     use super::*;
 
-    /// Who holds up a shard after a minute in which its leader and two new replicas have, at each second, what is said.
-    fn after_a_minute(has: impl Fn(u64) -> [Has; 3]) -> Option<Vec<u64>> {
-        let (new, begun) = ([NodeId(1), NodeId(2)], Instant::now());
-        let at = |second| begun + Duration::from_secs(second);
-        let mut moving = Moving::new(Way { voters: vec![NodeId(9)], new: new.to_vec(), starts: 2 }, begun);
+    /// Returns the stalled nodes after one minute. `progress` gives the progress of the leader and
+    /// of two new replicas at each second.
+    fn stalled_after_a_minute(progress: impl Fn(u64) -> [ReplicaProgress; 3]) -> Option<Vec<u64>> {
+        let (new_nodes, start) = ([NodeId(1), NodeId(2)], Instant::now());
+        let at = |second| start + Duration::from_secs(second);
+        let mut tracker =
+            MoveProgress::new(MoveAttempt { voters: vec![NodeId(9)], new_nodes: new_nodes.to_vec(), incarnation_sum: 2 }, start);
         for second in 0..=60 {
-            let [leader, first, other] = has(second);
-            moving.note(new[0], first, leader, at(second));
-            moving.note(new[1], other, leader, at(second));
+            let [leader, first, other] = progress(second);
+            tracker.record(new_nodes[0], first, leader, at(second));
+            tracker.record(new_nodes[1], other, leader, at(second));
         }
-        moving.held_up_by(Duration::from_secs(10), at(60)).map(|stuck| stuck.iter().map(|node| node.0).collect())
+        tracker.stalled_nodes(Duration::from_secs(10), at(60)).map(|stalled| stalled.iter().map(|node| node.0).collect())
     }
 
     #[test]
-    fn a_shard_is_held_up_by_the_new_replica_that_lacks_something_and_gets_nothing() {
-        let whole = |index| Has { whole: Some(LogIndex(index)), received: 0 };
-        let (nothing, receiving) = (Has::default(), |received| Has { whole: None, received });
-        assert_eq!(after_a_minute(|second| [whole(second + 5), whole(second), nothing]), Some(vec![2]), "it is written");
-        assert_eq!(after_a_minute(|_| [whole(5), whole(5), nothing]), Some(vec![2]), "it is not");
-        assert_eq!(after_a_minute(|second| [whole(5), whole(5), receiving(second)]), None);
-        assert_eq!(after_a_minute(|second| [whole(5), whole(5), receiving(second % 7)]), Some(vec![2]), "a file begins again and again");
-        assert_eq!(after_a_minute(|_| [whole(5); 3]), Some(vec![1, 2]), "all is there, and nobody comes to vote");
+    fn move_stalls_on_a_lagging_replica_that_makes_no_progress() {
+        let complete = |index| ReplicaProgress { complete_index: Some(LogIndex(index)), received_bytes: 0 };
+        let (nothing, receiving) =
+            (ReplicaProgress::default(), |received| ReplicaProgress { complete_index: None, received_bytes: received });
+        assert_eq!(stalled_after_a_minute(|second| [complete(second + 5), complete(second), nothing]), Some(vec![2]), "active shard");
+        assert_eq!(stalled_after_a_minute(|_| [complete(5), complete(5), nothing]), Some(vec![2]), "idle shard");
+        assert_eq!(stalled_after_a_minute(|second| [complete(5), complete(5), receiving(second)]), None);
+        assert_eq!(
+            stalled_after_a_minute(|second| [complete(5), complete(5), receiving(second % 7)]),
+            Some(vec![2]),
+            "a file transfer keeps restarting"
+        );
+        assert_eq!(stalled_after_a_minute(|_| [complete(5); 3]), Some(vec![1, 2]), "caught up but never promoted");
     }
 }

@@ -1,5 +1,7 @@
-//! What the leader of the metadata group decides about nodes and places: who is gone, which nodes vote in its own group, and, few
-//! shards at a time, what should move. The choice itself is pure (`mod.rs`); each group's leader carries it out (`members.rs`).
+//! Balancer, run by the metadata leader. It marks nodes as dead, chooses the voters of the metadata
+//! group and starts replica moves, a few shards at a time. The policy is in
+//! `state/placement_policy.rs`. Each group's leader executes the moves
+//! (`controller/membership.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Weak;
@@ -9,293 +11,342 @@ use futures::future::join_all;
 use model::{NodeId, ShardId};
 use tokio::time::Instant;
 
-use super::members::{ASK_TIMEOUT, RESTS, STEP_TIMEOUT};
-use super::moving::{Moving, Way};
-use super::turns::{ASKED_AT_ONCE, Turns};
-use crate::forward::Has;
+use super::members::{CORDONED_RESPONSE, PROBE_TIMEOUT, STEP_TIMEOUT};
+use super::moving::{MoveAttempt, MoveProgress};
+use super::turns::{PROBE_BATCH_SIZE, PollSchedule};
+use crate::forward::ReplicaProgress;
 use crate::group::GroupId;
-use crate::metadata::State;
+use crate::metadata::ClusterState;
 use crate::metadata::command::Command;
-use crate::moves::MoveKind;
+use crate::moves::OperationKind;
 use crate::node::Cluster;
 use crate::nodes::NodeState;
-use crate::options::GONE_AFTER;
+use crate::options::DEFAULT_DEAD_NODE_TIMEOUT;
 use crate::placement;
 use crate::{Error, Result};
 
-/// How often it looks.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// Shards on their way at once. More than one, so that one that cannot get on does not keep all others where they are.
-const MAX_MOVING: usize = 2;
-/// A shard on its way that gets no further for as long as a node may be out of reach, and for so long at least, stays where it is.
-const MOVE_PATIENCE: Duration = Duration::from_secs(10);
-/// A node that was in reach within so long is only late.
-const LATE_FOR: Duration = Duration::from_secs(10);
-/// Of the time between two calls of the roll, so much at most counts as a node's silence: this one may have stood still.
-const SILENCE_A_ROLL: Duration = Duration::from_secs(10);
-/// Where a shard could not get on, no other is placed for so long.
-const AVOIDED_FOR: Duration = Duration::from_secs(3_600);
+/// Interval between balancer passes.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Maximum number of concurrent moves. It is greater than one so that a stalled move does not block
+/// all others.
+const MAX_CONCURRENT_MOVES: usize = 2;
+/// Lower limit of the stall timeout, which otherwise equals the dead-node timeout. A move that
+/// makes no progress for that long is reverted.
+const MIN_STALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// A node that was reachable within this period is expected to return.
+const UNREACHABLE_GRACE_PERIOD: Duration = Duration::from_secs(10);
+/// At most this much of the time between two probe rounds counts as a node's downtime, because this
+/// process may have been paused.
+const MAX_DOWNTIME_PER_ROUND: Duration = Duration::from_secs(10);
+/// Time for which a node is avoided as a destination after a move to it has stalled.
+const AVOID_PERIOD: Duration = Duration::from_secs(3_600);
 
-/// Looks at nodes and places while this node leads the metadata group, until it is gone.
-pub(crate) async fn keep(cluster: Weak<Cluster>) {
-    let mut looks = tokio::time::interval(LOOK_EVERY);
-    looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let mut seen = Seen::default();
+/// Runs the balancer whenever this node leads the metadata group, until the node is dropped.
+pub(crate) async fn run(cluster: Weak<Cluster>) {
+    let mut ticker = tokio::time::interval(POLL_INTERVAL);
+    ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut balancer_state = BalancerState::default();
     loop {
-        looks.tick().await;
+        ticker.tick().await;
         let Some(cluster) = cluster.upgrade() else { return };
-        if !cluster.metadata.leads() {
-            // What it saw when it led last may be long ago.
-            seen.reached.clear();
-            seen.silent.clear();
-            seen.moving.clear();
-        } else if let Err(error) = cluster.look_after_metadata(&mut seen).await {
-            tracing::debug!(%error, "the placement of shards is looked at again");
+        if !cluster.metadata.is_leader() {
+            // Observations from an earlier term as leader may be stale.
+            balancer_state.last_reachable.clear();
+            balancer_state.unreachable.clear();
+            balancer_state.moves.clear();
+        } else if let Err(error) = cluster.run_balancer_pass(&mut balancer_state).await {
+            tracing::debug!(%error, "balancer pass failed; retrying");
         }
     }
 }
 
-/// What earlier looks saw.
+/// State that the balancer carries between polls.
 #[derive(Default)]
-struct Seen {
-    /// When the roll was called last.
-    called: Option<Instant>,
-    /// When a node was last in reach; of one that never was, when it was asked first. Later by the time in which nobody listened.
-    reached: BTreeMap<NodeId, Instant>,
-    /// The nodes that did not answer when they were asked last.
-    silent: BTreeSet<NodeId>,
-    /// Those that said then that their disk is nearly full or hangs, or that they are about to stop.
-    resting: BTreeSet<NodeId>,
-    /// The shards on their way.
-    moving: BTreeMap<ShardId, Moving>,
-    /// When a shard could not get on with a replica on a node.
-    avoided: BTreeMap<NodeId, Instant>,
-    /// Whom they asked.
-    turns: Turns,
+struct BalancerState {
+    /// Time of the last probe round.
+    last_probe_round: Option<Instant>,
+    /// Time at which each node was last reachable, or first probed if it never was. Shifted forward
+    /// by periods in which no probes were sent.
+    last_reachable: BTreeMap<NodeId, Instant>,
+    /// Nodes that did not respond to their last probe.
+    unreachable: BTreeSet<NodeId>,
+    /// Nodes that reported being cordoned at their last probe: the disk is nearly full or stalled,
+    /// or the node is about to stop.
+    cordoned: BTreeSet<NodeId>,
+    /// Moves in progress.
+    moves: BTreeMap<ShardId, MoveProgress>,
+    /// Time at which a move last stalled on each node.
+    last_stalled: BTreeMap<NodeId, Instant>,
+    /// Selects the nodes and shards for each poll.
+    schedule: PollSchedule,
 }
 
-impl Seen {
-    /// Takes note that the roll was called.
-    fn note_called(&mut self, at: Instant) {
-        let unheard = self.called.replace(at).map_or(Duration::ZERO, |before| (at - before).saturating_sub(SILENCE_A_ROLL));
-        self.reached.values_mut().for_each(|reached| *reached += unheard);
+impl BalancerState {
+    /// Records a probe round at time `at`.
+    fn record_probe_round(&mut self, at: Instant) {
+        let unobserved =
+            self.last_probe_round.replace(at).map_or(Duration::ZERO, |before| (at - before).saturating_sub(MAX_DOWNTIME_PER_ROUND));
+        self.last_reachable.values_mut().for_each(|last_reachable| *last_reachable += unobserved);
     }
 
-    /// Those of some nodes that should get no replicas, the most promising first: each has its turn, and who rests comes last.
-    fn avoided_of(&self, nodes: &[NodeId]) -> Vec<NodeId> {
-        let failed = |node: &NodeId| self.avoided.get(node).filter(|at| at.elapsed() < AVOIDED_FOR);
-        let mut avoided: Vec<NodeId> = nodes.iter().copied().filter(|node| self.resting.contains(node) || failed(node).is_some()).collect();
-        avoided.sort_by_key(|node| (self.resting.contains(node), failed(node)));
+    /// Returns the subset of `nodes` that should not receive replicas, best candidate first:
+    /// ordered by the time of the last stall, with cordoned nodes last.
+    fn avoided_nodes(&self, nodes: &[NodeId]) -> Vec<NodeId> {
+        let stalled_at = |node: &NodeId| self.last_stalled.get(node).filter(|at| at.elapsed() < AVOID_PERIOD);
+        let mut avoided: Vec<NodeId> =
+            nodes.iter().copied().filter(|node| self.cordoned.contains(node) || stalled_at(node).is_some()).collect();
+        avoided.sort_by_key(|node| (self.cordoned.contains(node), stalled_at(node)));
         avoided
     }
 }
 
-/// Who was there at one look at the metadata, or when it was asked last.
-struct Roll {
+/// Node liveness after one probe round. Nodes that were not probed in this round keep their
+/// previous status.
+struct NodeLiveness {
     at: Instant,
-    /// The nodes but for those that did not answer: some may have yet to be asked.
-    reached: BTreeSet<NodeId>,
-    /// The storage nodes that answered and may get replicas.
-    may_hold: Vec<NodeId>,
+    /// All nodes except those that failed their last probe. Includes nodes that were never probed.
+    reachable: BTreeSet<NodeId>,
+    /// The storage nodes that responded and can accept replicas.
+    candidates: Vec<NodeId>,
 }
 
-/// Few shards are on their way at a time: the next move begins when earlier ones' members are where they should be.
+/// Summary of the moves in progress. It limits concurrency: a new move starts only when earlier
+/// ones have reached their target membership.
 #[derive(Default)]
-struct UnderWay {
-    /// Shards that may get other places now.
-    may_move: BTreeSet<ShardId>,
-    /// Shards on their way,
-    moving: usize,
-    /// and those of them that get a replica in the place of a lost one.
+struct ActiveMoves {
+    /// Shards whose placement can be changed now.
+    movable: BTreeSet<ShardId>,
+    /// Number of moves in progress.
+    count: usize,
+    /// Number of those moves that replace a lost replica.
     repairs: usize,
 }
 
-/// What the leader of a shard says.
-struct Led {
+/// Status of a shard as reported by its leader.
+struct LeaderReport {
     shard: ShardId,
     leader: NodeId,
     voters: Vec<NodeId>,
-    /// What it has itself.
-    has: Has,
+    /// Progress of the leader's own replica.
+    progress: ReplicaProgress,
 }
 
 impl Cluster {
-    fn gone_after(&self) -> Duration {
-        self.shared.options.peers.as_ref().map_or(GONE_AFTER, |with| with.gone_after)
+    fn dead_node_timeout(&self) -> Duration {
+        self.context.options.peers.as_ref().map_or(DEFAULT_DEAD_NODE_TIMEOUT, |peer_options| peer_options.dead_node_timeout)
     }
 
-    /// Those of a shard's `new` replicas that keep it from getting further, if it has not for too long.
-    async fn who_holds_up(&self, seen: &mut Seen, roll: &Roll, led: &Led, new: &[NodeId]) -> Option<Vec<NodeId>> {
-        let asked = new.iter().filter(|node| roll.reached.contains(node));
-        let asked = join_all(asked.map(|&node| async move { Some((node, self.leading_at(led.shard, node).await?.has?)) })).await;
-        let starts = new.iter().filter_map(|node| self.node(*node)).map(|node| node.incarnation).sum();
-        let (way, now) = (Way { voters: led.voters.clone(), new: new.to_vec(), starts }, Instant::now());
-        let before = seen.moving.remove(&led.shard).filter(|before| before.is_on(&way));
-        let moving = seen.moving.entry(led.shard).or_insert(before.unwrap_or_else(|| Moving::new(way, now)));
-        for (node, has) in asked.into_iter().flatten() {
-            moving.note(node, has, led.has, now);
+    /// Returns the nodes among `new_nodes` that block a shard's move, or `None` if the move has not
+    /// stalled.
+    async fn find_stalled_nodes(
+        &self,
+        balancer_state: &mut BalancerState,
+        liveness: &NodeLiveness,
+        report: &LeaderReport,
+        new_nodes: &[NodeId],
+    ) -> Option<Vec<NodeId>> {
+        let reachable_nodes = new_nodes.iter().filter(|node| liveness.reachable.contains(node));
+        let responses = join_all(
+            reachable_nodes.map(|&node| async move { Some((node, self.probe_replica_status(report.shard, node).await?.progress?)) }),
+        )
+        .await;
+        let incarnation_sum = new_nodes.iter().filter_map(|node| self.node(*node)).map(|node| node.incarnation).sum();
+        let (attempt, now) =
+            (MoveAttempt { voters: report.voters.clone(), new_nodes: new_nodes.to_vec(), incarnation_sum }, Instant::now());
+        let before = balancer_state.moves.remove(&report.shard).filter(|before| before.tracks(&attempt));
+        let tracker = balancer_state.moves.entry(report.shard).or_insert(before.unwrap_or_else(|| MoveProgress::new(attempt, now)));
+        for (node, progress) in responses.into_iter().flatten() {
+            tracker.record(node, progress, report.progress, now);
         }
-        moving.held_up_by(self.gone_after().max(MOVE_PATIENCE), now)
+        tracker.stalled_nodes(self.dead_node_timeout().max(MIN_STALL_TIMEOUT), now)
     }
 
-    /// What the leader of the metadata group decides about nodes and places.
-    async fn look_after_metadata(&self, seen: &mut Seen) -> Result<()> {
+    /// Runs one balancer pass on the metadata leader.
+    async fn run_balancer_pass(&self, balancer_state: &mut BalancerState) -> Result<()> {
         let state = self.metadata.state().clone();
-        if let Some(own) = self.metadata.own().filter(|_| self.gives_way()) {
-            let stay: Vec<NodeId> = own.raft.voter_ids().map(NodeId).filter(|node| !placement::leaves(&state.nodes, node)).collect();
-            if self.hand_to(&own.raft, GroupId::Metadata, &stay).await?.is_some() {
+        if let Some(member) = self.metadata.local_replica().filter(|_| self.should_step_down()) {
+            let staying_voters: Vec<NodeId> =
+                member.raft.voter_ids().map(NodeId).filter(|node| !placement::is_departing(&state.nodes, node)).collect();
+            if self.transfer_to_first_eligible(&member.raft, GroupId::Metadata, &staying_voters).await?.is_some() {
                 return Ok(());
             }
         }
-        let Some(roll) = self.call_the_roll(&state, seen).await? else { return Ok(()) };
-        if let Some(own) = self.metadata.own() {
-            let voters: BTreeSet<NodeId> = own.raft.voter_ids().map(NodeId).collect();
-            let mut may_hold = roll.may_hold.clone();
-            may_hold.sort_by_key(|node| seen.resting.contains(node));
-            let should = placement::metadata_voters(&state.nodes, &voters, &may_hold);
-            let step = tokio::time::timeout(STEP_TIMEOUT, self.step(&own.raft, GroupId::Metadata, &should, None, &state));
-            step.await.unwrap_or_else(|_| Err(Error::NoMetadataLeader { why: "a change of its members takes long".to_owned() }))?;
+        let Some(liveness) = self.probe_nodes(&state, balancer_state).await? else { return Ok(()) };
+        if let Some(member) = self.metadata.local_replica() {
+            let voters: BTreeSet<NodeId> = member.raft.voter_ids().map(NodeId).collect();
+            let mut candidates = liveness.candidates.clone();
+            candidates.sort_by_key(|node| balancer_state.cordoned.contains(node));
+            let target_voters = placement::metadata_voters(&state.nodes, &voters, &candidates);
+            let step =
+                tokio::time::timeout(STEP_TIMEOUT, self.reconcile_group(&member.raft, GroupId::Metadata, &target_voters, None, &state));
+            step.await.unwrap_or_else(|_| Err(Error::NoMetadataLeader { reason: "membership change timed out".to_owned() }))?;
         }
-        let Some(under_way) = self.look_at_moves(&state, seen, &roll).await? else { return Ok(()) };
-        self.begin_next_move(&state, seen, &roll, under_way).await
+        let Some(active_moves) = self.check_moves(&state, balancer_state, &liveness).await? else { return Ok(()) };
+        self.start_next_move(&state, balancer_state, &liveness, active_moves).await
     }
 
-    /// Whether a node rests; `None`: it does not answer.
-    async fn rests_at(&self, node: NodeId) -> Option<bool> {
+    /// Returns whether `node` is cordoned, or `None` if it is unreachable.
+    async fn probe_cordoned(&self, node: NodeId) -> Option<bool> {
         match node == self.node_id() {
-            true => Some(self.rests()),
-            false => self.sign_of_life(node, ASK_TIMEOUT).await.map(|sign| sign == RESTS),
+            true => Some(self.is_cordoned()),
+            false => self.probe_liveness(node, PROBE_TIMEOUT).await.map(|response| response == CORDONED_RESPONSE),
         }
     }
 
-    /// Asks the nodes whether they are there. `None`: other states of nodes were decided, and the next look goes by them.
-    async fn call_the_roll(&self, state: &State, seen: &mut Seen) -> Result<Option<Roll>> {
-        let asked = seen.turns.nodes(state);
-        let answers = join_all(asked.into_iter().map(|node| async move { (node, self.rests_at(node).await) })).await;
+    /// Probes the liveness of nodes. Returns `None` if the state of a node was changed, in which
+    /// case the next pass continues with the new metadata.
+    async fn probe_nodes(&self, state: &ClusterState, balancer_state: &mut BalancerState) -> Result<Option<NodeLiveness>> {
+        let nodes = balancer_state.schedule.next_nodes(state);
+        let responses = join_all(nodes.into_iter().map(|node| async move { (node, self.probe_cordoned(node).await) })).await;
         let at = Instant::now();
-        seen.note_called(at);
-        for &(node, rests) in &answers {
-            match rests {
-                Some(true) => seen.resting.insert(node),
-                _ => seen.resting.remove(&node),
+        balancer_state.record_probe_round(at);
+        for &(node, cordoned) in &responses {
+            match cordoned {
+                Some(true) => balancer_state.cordoned.insert(node),
+                _ => balancer_state.cordoned.remove(&node),
             };
-            if rests.is_some() {
-                seen.silent.remove(&node);
-                seen.reached.insert(node, at);
+            if cordoned.is_some() {
+                balancer_state.unreachable.remove(&node);
+                balancer_state.last_reachable.insert(node, at);
             } else {
-                seen.silent.insert(node);
-                seen.reached.entry(node).or_insert(at);
+                balancer_state.unreachable.insert(node);
+                balancer_state.last_reachable.entry(node).or_insert(at);
             }
         }
-        let mut are_decided = false;
-        // All at once: in a large cluster it is long until they have their next turn.
-        for (node, rests) in answers {
-            let (info, reached) = (&state.nodes[&node], rests.is_some());
-            let state = if reached && info.state == NodeState::Gone && !info.given_up {
-                tracing::info!(node = info.name, "a node that was taken to be gone is back");
+        let mut state_changed = false;
+        // Update all probed nodes now. In a large cluster, their next probe is a long time away.
+        for (node, cordoned) in responses {
+            let (info, is_reachable) = (&state.nodes[&node], cordoned.is_some());
+            let state = if is_reachable && info.state == NodeState::Gone && !info.is_removed {
+                tracing::info!(node = info.name, "dead node is reachable again");
                 NodeState::Active
-            } else if !reached && info.state != NodeState::Gone && at - seen.reached[&node] >= self.gone_after() {
-                tracing::warn!(node = info.name, roles = %info.roles, "a node is taken to be gone: it was out of reach for too long");
+            } else if !is_reachable
+                && info.state != NodeState::Gone
+                && at - balancer_state.last_reachable[&node] >= self.dead_node_timeout()
+            {
+                tracing::warn!(node = info.name, roles = %info.roles, "node unreachable for too long; marking it dead");
                 NodeState::Gone
             } else {
                 continue;
             };
-            self.metadata.decide(Command::SetNodeState { node, state, beside: None }).await?;
-            are_decided = true;
+            self.metadata.propose(Command::SetNodeState { node, state, expected_draining: None }).await?;
+            state_changed = true;
         }
-        if are_decided {
+        if state_changed {
             return Ok(None);
         }
-        let reached: BTreeSet<NodeId> = state.nodes.keys().copied().filter(|node| !seen.silent.contains(node)).collect();
-        let may_hold = state.nodes.values().filter(|info| info.roles.storage && info.state == NodeState::Active).map(|info| info.id);
-        let may_hold = may_hold.filter(|node| reached.contains(node) && seen.reached.contains_key(node)).collect();
-        Ok(Some(Roll { at, reached, may_hold }))
+        let reachable: BTreeSet<NodeId> = state.nodes.keys().copied().filter(|node| !balancer_state.unreachable.contains(node)).collect();
+        let candidates = state.nodes.values().filter(|info| info.roles.storage && info.state == NodeState::Active).map(|info| info.id);
+        let candidates = candidates.filter(|node| reachable.contains(node) && balancer_state.last_reachable.contains_key(node)).collect();
+        Ok(Some(NodeLiveness { at, reachable, candidates }))
     }
 
-    /// What the leaders of these shards say. Those of silent nodes hold up no other.
-    async fn ask_leaders(&self, shards: &[ShardId], roll: &Roll) -> Vec<Led> {
-        let mut led = Vec::with_capacity(shards.len());
-        for some in shards.chunks(ASKED_AT_ONCE) {
-            led.extend(join_all(some.iter().map(|shard| self.ask_leader(*shard, roll))).await.into_iter().flatten());
+    /// Collects the status of `shards` from their leaders. Leaders on unreachable nodes are
+    /// skipped, so they cause no delay.
+    async fn collect_leader_reports(&self, shards: &[ShardId], liveness: &NodeLiveness) -> Vec<LeaderReport> {
+        let mut reports = Vec::with_capacity(shards.len());
+        for chunk in shards.chunks(PROBE_BATCH_SIZE) {
+            reports.extend(join_all(chunk.iter().map(|shard| self.fetch_leader_report(*shard, liveness))).await.into_iter().flatten());
         }
-        led
+        reports
     }
 
-    async fn ask_leader(&self, shard: ShardId, roll: &Roll) -> Option<Led> {
+    async fn fetch_leader_report(&self, shard: ShardId, liveness: &NodeLiveness) -> Option<LeaderReport> {
         let leader = self.find_leader(shard).await?;
-        let leading = if roll.reached.contains(&leader) { self.leading_at(shard, leader).await } else { None };
-        let Some(leading) = leading.filter(|leading| leading.leader == Some(leader)) else {
-            // Whom this node takes for the leader leads no more, and no write through this node has told it so.
-            self.led_by(shard, None);
+        let status = if liveness.reachable.contains(&leader) { self.probe_replica_status(shard, leader).await } else { None };
+        let Some(status) = status.filter(|status| status.leader == Some(leader)) else {
+            // The cached leader is stale, and no write through this node has invalidated it.
+            self.set_cached_leader(shard, None);
             return None;
         };
-        Some(Led { shard, leader, voters: leading.voters, has: leading.has.unwrap_or_default() })
+        Some(LeaderReport { shard, leader, voters: status.voters, progress: status.progress.unwrap_or_default() })
     }
 
-    /// Looks how far the shards on their way are. `None`: one that got no further was put back where it was.
-    async fn look_at_moves(&self, state: &State, seen: &mut Seen, roll: &Roll) -> Result<Option<UnderWay>> {
-        let mut under_way = UnderWay::default();
-        let asked = seen.turns.shards(state, seen.moving.keys().copied());
-        for led in self.ask_leaders(&asked, roll).await {
-            let (shard, voters) = (led.shard, &led.voters);
+    /// Checks the progress of running moves. Returns `None` if a stalled move was reverted.
+    async fn check_moves(
+        &self,
+        state: &ClusterState,
+        balancer_state: &mut BalancerState,
+        liveness: &NodeLiveness,
+    ) -> Result<Option<ActiveMoves>> {
+        let mut active_moves = ActiveMoves::default();
+        let shards = balancer_state.schedule.next_shards(state, balancer_state.moves.keys().copied());
+        for report in self.collect_leader_reports(&shards, liveness).await {
+            let (shard, voters) = (report.shard, &report.voters);
             let placement = &state.placements[&shard];
-            // One whose majority is out of reach cannot move, and holds up no other.
-            if !voters.is_empty() && voters.iter().filter(|node| roll.reached.contains(node)).count() <= voters.len() / 2 {
+            // A shard without a reachable quorum cannot move and must not block other shards.
+            if !voters.is_empty() && voters.iter().filter(|node| liveness.reachable.contains(node)).count() <= voters.len() / 2 {
                 continue;
             }
             if voters.iter().collect::<BTreeSet<_>>() == placement.replicas.iter().collect() {
-                seen.moving.remove(&shard);
-                under_way.may_move.insert(shard);
-                if state.moves.running(MoveKind::Move, shard).is_some() {
-                    let (replicas, at) = (placement.replicas.clone(), (self.shared.options.clock)());
-                    self.metadata.decide(Command::Placed { shard, replicas, at }).await?;
+                balancer_state.moves.remove(&shard);
+                active_moves.movable.insert(shard);
+                if state.operations.running(OperationKind::Move, shard).is_some() {
+                    let (replicas, at) = (placement.replicas.clone(), (self.context.options.clock)());
+                    self.metadata.propose(Command::CompleteMove { shard, replicas, at }).await?;
                 }
                 continue;
             }
-            if placement.replicas.iter().any(|node| placement::leaves(&state.nodes, node)) {
-                // Where it was to go, somebody has left meanwhile.
-                under_way.may_move.insert(shard);
+            if placement.replicas.iter().any(|node| placement::is_departing(&state.nodes, node)) {
+                // One of the target nodes has started to depart since the move began.
+                active_moves.movable.insert(shard);
                 continue;
             }
-            let new: Vec<NodeId> = placement.replicas.iter().copied().filter(|node| !voters.contains(node)).collect();
-            let Some(stuck) = self.who_holds_up(seen, roll, &led, &new).await else {
-                under_way.moving += 1;
-                under_way.repairs += usize::from(placement::is_repair(voters, &placement.replicas, &state.nodes));
+            let new_nodes: Vec<NodeId> = placement.replicas.iter().copied().filter(|node| !voters.contains(node)).collect();
+            let Some(stalled_nodes) = self.find_stalled_nodes(balancer_state, liveness, &report, &new_nodes).await else {
+                active_moves.count += 1;
+                active_moves.repairs += usize::from(placement::is_repair(voters, &placement.replicas, &state.nodes));
                 continue;
             };
-            // It is asked again: the last step may have been done since.
-            if !voters.is_empty() && !stuck.is_empty() && self.ask_leader(shard, roll).await.is_some_and(|now| now.voters == *voters) {
-                tracing::warn!(%shard, ?stuck, "a shard's new replicas get no further: it stays where it is, and they get no others for a while");
-                seen.moving.remove(&shard);
-                seen.avoided.extend(stuck.into_iter().map(|node| (node, roll.at)));
+            // Probe the leader again, since the move may have just completed.
+            if !voters.is_empty()
+                && !stalled_nodes.is_empty()
+                && self.fetch_leader_report(shard, liveness).await.is_some_and(|latest| latest.voters == *voters)
+            {
+                tracing::warn!(%shard, ?stalled_nodes, "replica move stalled; reverting placement and avoiding the stalled nodes");
+                balancer_state.moves.remove(&shard);
+                balancer_state.last_stalled.extend(stalled_nodes.into_iter().map(|node| (node, liveness.at)));
                 let mut replicas = voters.clone();
-                replicas.sort_by_key(|node| *node != led.leader);
-                self.place(shard, placement.replicas.clone(), replicas).await?;
+                replicas.sort_by_key(|node| *node != report.leader);
+                self.set_placement(shard, placement.replicas.clone(), replicas).await?;
                 return Ok(None);
             }
         }
-        Ok(Some(under_way))
+        Ok(Some(active_moves))
     }
 
-    /// Gives one shard's replicas other places, where that is better and few others are on their way.
-    async fn begin_next_move(&self, state: &State, seen: &Seen, roll: &Roll, under_way: UnderWay) -> Result<()> {
+    /// Starts one move, if it improves the placement and the concurrency limit allows it.
+    async fn start_next_move(
+        &self,
+        state: &ClusterState,
+        balancer_state: &BalancerState,
+        liveness: &NodeLiveness,
+        active_moves: ActiveMoves,
+    ) -> Result<()> {
         let is_repair = |(shard, to): &(ShardId, Vec<NodeId>)| placement::is_repair(&state.placements[shard].replicas, to, &state.nodes);
-        let next = |may_hold: &[NodeId]| {
-            placement::next(&state.placements, &under_way.may_move, &state.nodes, may_hold, state.replication, &state.moves)
+        let plan = |candidates: &[NodeId]| {
+            placement::next_change(&state.placements, &active_moves.movable, &state.nodes, candidates, state.replication, &state.operations)
         };
-        // A node that has missed a roll call is a better place than one that is avoided, where a try takes minutes.
-        let is_late =
-            |node: &NodeId| !placement::leaves(&state.nodes, node) && seen.reached.get(node).is_some_and(|at| at.elapsed() < LATE_FOR);
-        let may_be_back = seen.silent.iter().any(is_late);
-        let is_urgent = |change: &(ShardId, Vec<NodeId>)| is_repair(change) && !may_be_back;
-        let Some(next) = placement::avoiding(&roll.may_hold, &seen.avoided_of(&roll.may_hold), next, is_urgent) else { return Ok(()) };
-        // What is missing does not wait until the load is spread.
-        if (if is_repair(&next) { under_way.repairs } else { under_way.moving }) < MAX_MOVING {
-            let (shard, replicas) = next;
-            tracing::info!(%shard, ?replicas, "a shard's replicas get other places");
-            let were = state.placements[&shard].replicas.clone();
-            let asked = Some((self.shared.options.clock)());
-            self.metadata.decide(Command::Place { shard, were, replicas, asked }).await?;
+        // Prefer waiting for a node that just missed a probe over using an avoided node, where an
+        // attempt takes minutes.
+        let is_recently_unreachable = |node: &NodeId| {
+            !placement::is_departing(&state.nodes, node)
+                && balancer_state.last_reachable.get(node).is_some_and(|at| at.elapsed() < UNREACHABLE_GRACE_PERIOD)
+        };
+        let node_may_return = balancer_state.unreachable.iter().any(is_recently_unreachable);
+        let is_urgent = |change: &(ShardId, Vec<NodeId>)| is_repair(change) && !node_may_return;
+        let Some(change) =
+            placement::plan_avoiding(&liveness.candidates, &balancer_state.avoided_nodes(&liveness.candidates), plan, is_urgent)
+        else {
+            return Ok(());
+        };
+        // Repairs do not wait for rebalancing moves.
+        if (if is_repair(&change) { active_moves.repairs } else { active_moves.count }) < MAX_CONCURRENT_MOVES {
+            let (shard, replicas) = change;
+            tracing::info!(%shard, ?replicas, "moving replicas");
+            let previous = state.placements[&shard].replicas.clone();
+            let requested_at = Some((self.context.options.clock)());
+            self.metadata.propose(Command::SetPlacement { shard, expected: previous, replicas, requested_at }).await?;
         }
         Ok(())
     }
@@ -306,14 +357,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_hour_in_which_this_node_stood_still_is_no_silence_of_others() {
-        let (node, began) = (NodeId(1), Instant::now());
-        let mut seen = Seen { called: Some(began), reached: BTreeMap::from([(node, began)]), ..Seen::default() };
-        let mut silence_at = |seconds| {
-            let at = began + Duration::from_secs(seconds);
-            seen.note_called(at);
-            (at - seen.reached[&node]).as_secs()
+    fn local_process_pause_does_not_count_as_peer_downtime() {
+        let (node, start) = (NodeId(1), Instant::now());
+        let mut balancer_state =
+            BalancerState { last_probe_round: Some(start), last_reachable: BTreeMap::from([(node, start)]), ..BalancerState::default() };
+        let mut downtime_at = |seconds| {
+            let at = start + Duration::from_secs(seconds);
+            balancer_state.record_probe_round(at);
+            (at - balancer_state.last_reachable[&node]).as_secs()
         };
-        assert_eq!([1, 2, 3_602, 3_603].map(&mut silence_at), [1, 2, 12, 13]);
+        assert_eq!([1, 2, 3_602, 3_603].map(&mut downtime_at), [1, 2, 12, 13]);
     }
 }

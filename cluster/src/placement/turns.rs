@@ -1,58 +1,67 @@
-//! Whom the leader of the metadata group asks at one look at nodes and places: a pure choice.
+//! Selects the nodes and shards that the balancer probes in each pass. Performs no I/O.
 //!
-//! In a small cluster that is everybody, each time. In a large one some have their turn at each look, and the next ones at the next, so
-//! that a look costs others no more than before. What is on its way is asked about every time: the next move waits for it.
+//! A small cluster is probed in full every time. A large one is probed in round-robin batches,
+//! which limits the cost of a pass. Shards that are being moved are probed in every pass, because
+//! the next move waits for them.
 
 use std::collections::BTreeSet;
 
 use model::{NodeId, ShardId};
 
-use crate::metadata::State;
-use crate::moves::{MoveKind, MoveState};
+use crate::metadata::ClusterState;
+use crate::moves::{OperationKind, OperationState};
 
-/// So many nodes, and leaders of so many shards, have their turn at one look.
-pub(crate) const ASKED_AT_ONCE: usize = 256;
-/// Nodes that keep nothing are asked at every Nth look.
-const LOOKS_PER_ROLL_CALL: u64 = 10;
+/// Maximum number of nodes, and of shard leaders, in one round-robin batch.
+pub(crate) const PROBE_BATCH_SIZE: usize = 256;
+/// Nodes that store no data are probed once in this many passes.
+const POLLS_PER_STATELESS_PROBE: u64 = 10;
 
-/// Who had the last turn.
+/// Round-robin cursors: the last node and shard that were probed.
 #[derive(Default)]
-pub(crate) struct Turns {
-    keeper: Option<NodeId>,
-    other: Option<NodeId>,
-    shard: Option<ShardId>,
-    /// Looks so far.
-    looks: u64,
+pub(crate) struct PollSchedule {
+    last_storage_node: Option<NodeId>,
+    last_stateless_node: Option<NodeId>,
+    last_shard: Option<ShardId>,
+    /// Number of passes so far.
+    polls: u64,
 }
 
-impl Turns {
-    /// The nodes that are asked at the next look whether they are there.
-    pub(crate) fn nodes(&mut self, state: &State) -> Vec<NodeId> {
-        self.looks += 1;
-        let keepers = state.keepers();
-        let (keepers, others): (Vec<NodeId>, Vec<NodeId>) = state.nodes.keys().copied().partition(|node| keepers.contains(node));
-        let mut asked = next(&keepers, &mut self.keeper);
-        if self.looks.is_multiple_of(LOOKS_PER_ROLL_CALL) {
-            asked.extend(next(&others, &mut self.other));
+impl PollSchedule {
+    /// Returns the nodes to probe for liveness in the next pass.
+    pub(crate) fn next_nodes(&mut self, state: &ClusterState) -> Vec<NodeId> {
+        self.polls += 1;
+        let storage_nodes = state.replica_holders();
+        let (storage_nodes, stateless_nodes): (Vec<NodeId>, Vec<NodeId>) =
+            state.nodes.keys().copied().partition(|node| storage_nodes.contains(node));
+        let mut selected = next_batch(&storage_nodes, &mut self.last_storage_node);
+        if self.polls.is_multiple_of(POLLS_PER_STATELESS_PROBE) {
+            selected.extend(next_batch(&stateless_nodes, &mut self.last_stateless_node));
         }
-        asked
+        selected
     }
 
-    /// The shards whose leaders are asked who votes: those of `moving`, those that were given other places, and whose turn it is.
-    pub(crate) fn shards(&mut self, state: &State, moving: impl Iterator<Item = ShardId>) -> Vec<ShardId> {
+    /// Returns the shards whose leaders are probed for their voters: those in `moving`, those with
+    /// a running move in the metadata, and the next round-robin batch.
+    pub(crate) fn next_shards(&mut self, state: &ClusterState, moving: impl Iterator<Item = ShardId>) -> Vec<ShardId> {
         let all: Vec<ShardId> = state.placements.keys().copied().collect();
-        let placed = state.moves.lines().iter().filter(|line| line.kind == MoveKind::Move && line.state == MoveState::Running);
-        let asked: BTreeSet<ShardId> = moving.chain(placed.map(|line| line.shard)).chain(next(&all, &mut self.shard)).collect();
-        asked.into_iter().collect()
+        let running_moves = state
+            .operations
+            .operations()
+            .iter()
+            .filter(|operation| operation.kind == OperationKind::Move && operation.state == OperationState::Running);
+        let selected: BTreeSet<ShardId> =
+            moving.chain(running_moves.map(|operation| operation.shard)).chain(next_batch(&all, &mut self.last_shard)).collect();
+        selected.into_iter().collect()
     }
 }
 
-/// Those after the one that had the last turn, and round to the first again. `all` are in order.
-fn next<T: Copy + Ord>(all: &[T], last: &mut Option<T>) -> Vec<T> {
-    let (before, after) = all.split_at(all.partition_point(|one| Some(*one) <= *last));
-    let next: Vec<T> = after.iter().chain(before).take(ASKED_AT_ONCE).copied().collect();
-    *last = next.last().copied();
-    next
+/// Returns the next batch after the cursor `last`, wrapping around, and advances the cursor. `all`
+/// must be sorted.
+fn next_batch<T: Copy + Ord>(all: &[T], last: &mut Option<T>) -> Vec<T> {
+    let (before, after) = all.split_at(all.partition_point(|item| Some(*item) <= *last));
+    let batch: Vec<T> = after.iter().chain(before).take(PROBE_BATCH_SIZE).copied().collect();
+    *last = batch.last().copied();
+    batch
 }
 
 #[cfg(test)]
@@ -60,53 +69,57 @@ mod tests {
     use std::iter;
 
     use super::*;
-    use crate::metadata::command::{Command, Decided};
+    use crate::metadata::command::{Command, CommandResult};
     use crate::nodes::NodeInfo;
     use crate::shard_map::ShardMap;
 
-    /// Storage nodes from number 1 on, then those that only answer queries.
-    fn cluster(storage: u64, query: u64, shards: u32) -> State {
+    /// Builds a cluster with `storage` storage nodes, numbered from 1, followed by `query`
+    /// query-only nodes.
+    fn cluster(storage: u64, query: u64, shards: u32) -> ClusterState {
         let roles = |id| if id <= storage { "storage" } else { "query" }.parse().unwrap();
-        let node = |id| NodeInfo { roles: roles(id), ..NodeInfo::numbered(id) };
+        let node = |id| NodeInfo { roles: roles(id), ..NodeInfo::for_test(id) };
         let (shards, nodes) = (ShardMap::even(shards), (1..=storage + query).map(node).collect());
-        let mut state = State::default();
-        assert_eq!(state.apply(&Command::Found { cluster: 1, shards, replication: 3, nodes }), Decided::Done);
+        let mut state = ClusterState::default();
+        assert_eq!(state.apply(&Command::Bootstrap { cluster: 1, shards, replication: 3, nodes }), CommandResult::Done);
         state
     }
 
     #[test]
-    fn a_small_cluster_is_asked_whole_at_every_look() {
-        let (state, mut turns) = (cluster(5, 2, 200), Turns::default());
-        for look in 1..=20 {
-            let nodes = if look % LOOKS_PER_ROLL_CALL == 0 { 7 } else { 5 };
-            assert_eq!(turns.nodes(&state), (1..=nodes).map(NodeId).collect::<Vec<_>>());
-            assert_eq!(turns.shards(&state, iter::empty()), (0..200).map(ShardId).collect::<Vec<_>>());
+    fn small_cluster_is_fully_probed_in_every_pass() {
+        let (state, mut schedule) = (cluster(5, 2, 200), PollSchedule::default());
+        for poll in 1..=20 {
+            let nodes = if poll % POLLS_PER_STATELESS_PROBE == 0 { 7 } else { 5 };
+            assert_eq!(schedule.next_nodes(&state), (1..=nodes).map(NodeId).collect::<Vec<_>>());
+            assert_eq!(schedule.next_shards(&state, iter::empty()), (0..200).map(ShardId).collect::<Vec<_>>());
         }
     }
 
     #[test]
-    fn a_look_asks_no_more_in_a_large_cluster_and_all_have_their_turn() {
-        let (state, mut turns) = (cluster(1_000, 300, 10_000), Turns::default());
+    fn large_cluster_is_covered_in_bounded_batches() {
+        let (state, mut schedule) = (cluster(1_000, 300, 10_000), PollSchedule::default());
         let (mut nodes, mut shards) = (BTreeSet::new(), BTreeSet::new());
         for _ in 0..40 {
-            let (asked, leaders) = (turns.nodes(&state), turns.shards(&state, iter::empty()));
-            assert!(asked.len() <= 2 * ASKED_AT_ONCE && leaders.len() == ASKED_AT_ONCE);
-            nodes.extend(asked);
+            let (selected, leaders) = (schedule.next_nodes(&state), schedule.next_shards(&state, iter::empty()));
+            assert!(selected.len() <= 2 * PROBE_BATCH_SIZE && leaders.len() == PROBE_BATCH_SIZE);
+            nodes.extend(selected);
             shards.extend(leaders);
         }
         assert_eq!((nodes.len(), shards.len()), (1_300, 10_000));
     }
 
     #[test]
-    fn what_is_on_its_way_is_asked_about_at_every_look() {
-        let (mut state, mut turns) = (cluster(1_000, 0, 10_000), Turns::default());
-        let (placed, seen) = (ShardId(9_000), ShardId(5_000));
-        let were = state.placements[&placed].replicas.clone();
+    fn moving_shards_are_probed_in_every_pass() {
+        let (mut state, mut schedule) = (cluster(1_000, 0, 10_000), PollSchedule::default());
+        let (placed, tracked) = (ShardId(9_000), ShardId(5_000));
+        let previous = state.placements[&placed].replicas.clone();
         let replicas = [4, 5, 6].map(NodeId).to_vec();
-        assert_eq!(state.apply(&Command::Place { shard: placed, were, replicas, asked: None }), Decided::Done);
+        assert_eq!(
+            state.apply(&Command::SetPlacement { shard: placed, expected: previous, replicas, requested_at: None }),
+            CommandResult::Done
+        );
         for _ in 0..40 {
-            let asked = turns.shards(&state, iter::once(seen));
-            assert!(asked.contains(&placed) && asked.contains(&seen) && asked.len() <= ASKED_AT_ONCE + 2);
+            let selected = schedule.next_shards(&state, iter::once(tracked));
+            assert!(selected.contains(&placed) && selected.contains(&tracked) && selected.len() <= PROBE_BATCH_SIZE + 2);
         }
     }
 }

@@ -1,10 +1,13 @@
-//! The point at which a query reads a shard: everything acknowledged before it is in the view (docs/rules.md#9).
+//! Linearizable reads: a query's view of a shard contains every write acknowledged before the query
+//! (docs/rules.md#9).
 //!
-//! A leader answers a write only after it has applied it. So what it has applied is the read point, once it has applied all
-//! from before it led, and as long as nobody else leads (`group/leadership.rs`). The others are asked about that while the query works
-//! with the view already: it was taken after the query came, so a term that is still this member's afterwards was so then.
+//! A leader acknowledges a write only after applying it. Its applied index is therefore a valid
+//! read index, provided that it has applied all entries of earlier terms and that no other leader
+//! exists (`raft::read_index`). Leadership is confirmed while the query already uses the view. This
+//! is safe because the view was taken after the query arrived: if the member still leads the same
+//! term afterwards, it also led it then.
 //!
-//! What a follower may answer, for `consistency=stale`, is in `stale.rs`.
+//! See `replica::staleness` for follower reads (`consistency=stale`).
 
 pub(crate) mod stale;
 
@@ -15,90 +18,97 @@ use futures::future::{BoxFuture, Shared};
 use model::NodeId;
 use openraft::ReadPolicy;
 use openraft::errors::{Fatal, LinearizableReadError, RaftError};
-use storage::View;
+use storage::ReadView;
 
-use crate::group::term_led;
+use crate::group::leader_term;
 use crate::replica::Replica;
 use crate::{Error, Result};
 
-/// A shard's view, and when it may be told of.
+/// A view of a shard together with its pending leadership confirmation.
 #[derive(Clone)]
-pub struct ReadPoint {
-    /// What was applied after the call. It may lack acknowledged writes until that is known not to be so.
-    pub view: Arc<View>,
-    confirmed: Option<Shared<BoxFuture<'static, Confirmed>>>,
+pub struct LinearizableRead {
+    /// The applied state at a point after the call. It may miss acknowledged writes until
+    /// [`confirm`](Self::confirm) succeeds.
+    pub view: Arc<ReadView>,
+    confirmation: Option<Shared<BoxFuture<'static, ConfirmResult>>>,
 }
 
-/// An error is told to all who wait for it.
-type Confirmed = std::result::Result<(), Arc<Error>>;
+/// The result of the confirmation, shared by all waiters.
+type ConfirmResult = std::result::Result<(), Arc<Error>>;
 
-impl ReadPoint {
-    /// A view that needs no word of others.
-    pub fn of(view: View) -> ReadPoint {
-        ReadPoint { view: Arc::new(view), confirmed: None }
+impl LinearizableRead {
+    /// Wraps a view that needs no confirmation.
+    pub fn from_confirmed(view: ReadView) -> LinearizableRead {
+        LinearizableRead { view: Arc::new(view), confirmation: None }
     }
 
-    /// Returns once it is known that the view holds every write acknowledged before the call. On an error nothing of it may be told.
+    /// Waits until the view is known to contain every write acknowledged before the read started.
+    ///
+    /// # Errors
+    ///
+    /// Fails if leadership cannot be confirmed. No data from the view may then be returned to the
+    /// client.
     pub async fn confirm(&self) -> Result<()> {
-        match &self.confirmed {
-            Some(confirmed) => confirmed.clone().await.map_err(|error| error.again()),
+        match &self.confirmation {
+            Some(confirmation) => confirmation.clone().await.map_err(|error| error.duplicate()),
             None => Ok(()),
         }
     }
 
-    /// The view, once that is known.
-    pub(crate) async fn confirmed(self) -> Result<View> {
+    /// Waits for the confirmation and returns the view.
+    pub(crate) async fn into_confirmed_view(self) -> Result<ReadView> {
         self.confirm().await?;
         Ok(Arc::unwrap_or_clone(self.view))
     }
 }
 
 impl Replica {
-    /// A view that holds every write acknowledged before the call.
-    pub(crate) async fn read(self: &Arc<Replica>) -> Result<View> {
-        self.read_point().await?.confirmed().await
+    /// Returns a view that contains every write acknowledged before the call.
+    pub(crate) async fn read(self: &Arc<Replica>) -> Result<ReadView> {
+        self.linearizable_read().await?.into_confirmed_view().await
     }
 
-    /// The same before it is known to be so.
-    pub(crate) async fn read_point(self: &Arc<Replica>) -> Result<ReadPoint> {
-        self.refuse_if_stopped()?;
-        let Some(term) = term_led(self.raft()) else {
-            // It may have been elected a moment ago.
-            self.ask_whether_it_leads().await?;
-            return Ok(ReadPoint::of(self.view()));
+    /// Like [`read`](Self::read), but returns before leadership is confirmed.
+    pub(crate) async fn linearizable_read(self: &Arc<Replica>) -> Result<LinearizableRead> {
+        self.ensure_running()?;
+        let Some(term) = leader_term(self.raft()) else {
+            // The member may just have been elected.
+            self.ensure_leadership().await?;
+            return Ok(LinearizableRead::from_confirmed(self.view()));
         };
         let view = self.view();
-        if self.log().sole_voter() {
-            return Ok(ReadPoint::of(view));
+        if self.log().is_sole_voter() {
+            return Ok(LinearizableRead::from_confirmed(view));
         }
         let replica = self.clone();
-        let asked = self.runtime().spawn(async move {
-            if !replica.leadership().holds(replica.raft(), replica.log()).await {
-                replica.ask_whether_it_leads().await?;
+        let task = self.runtime().spawn(async move {
+            if !replica.leadership().confirm(replica.raft(), replica.log()).await {
+                replica.ensure_leadership().await?;
             }
-            match term_led(replica.raft()) == Some(term) {
+            match leader_term(replica.raft()) == Some(term) {
                 true => Ok(()),
-                // Another led meanwhile, and what it acknowledged may not be in the view.
-                false => Err(replica.not_here()),
+                // There was another leader in between, and the view may miss writes that it
+                // acknowledged.
+                false => Err(replica.not_leader_error()),
             }
         });
-        let confirmed = asked.map(|asked| asked.unwrap_or(Err(Error::ShuttingDown)).map_err(Arc::new)).boxed().shared();
-        Ok(ReadPoint { view: Arc::new(view), confirmed: Some(confirmed) })
+        let confirmation = task.map(|result| result.unwrap_or(Err(Error::ShuttingDown)).map_err(Arc::new)).boxed().shared();
+        Ok(LinearizableRead { view: Arc::new(view), confirmation: Some(confirmation) })
     }
 
-    /// Asks openraft, which also says why not.
-    async fn ask_whether_it_leads(&self) -> Result<()> {
-        let asked = self.raft().ensure_linearizable(ReadPolicy::ReadIndex).await;
-        asked.map(|_| ()).map_err(|error| match error {
+    /// Confirms leadership through openraft, which also reports the cause of a failure.
+    async fn ensure_leadership(&self) -> Result<()> {
+        let result = self.raft().ensure_linearizable(ReadPolicy::ReadIndex).await;
+        result.map(|_| ()).map_err(|error| match error {
             RaftError::APIError(LinearizableReadError::ForwardToLeader(to)) => {
-                Error::NotHere { shard: self.shard(), leader: to.leader_id.map(NodeId) }
+                Error::NotLeader { shard: self.shard(), leader: to.leader_id.map(NodeId) }
             }
-            // It takes itself for the leader, and no majority says so.
+            // The member considers itself the leader, but no quorum confirms it.
             RaftError::APIError(_) => Error::NoLeader { shard: self.shard() },
-            // The node stops: whoever asks finds the next leader.
-            RaftError::Fatal(Fatal::Stopped) if self.stopped().is_none() => self.not_here(),
+            // The node is shutting down, so redirect the caller to the next leader.
+            RaftError::Fatal(Fatal::Stopped) if self.stop_reason().is_none() => self.not_leader_error(),
             RaftError::Fatal(error) => {
-                Error::Stopped { what: self.name().to_owned(), why: self.stopped().unwrap_or_else(|| error.to_string()) }
+                Error::Stopped { group: self.name().to_owned(), reason: self.stop_reason().unwrap_or_else(|| error.to_string()) }
             }
         })
     }

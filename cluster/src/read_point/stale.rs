@@ -1,74 +1,76 @@
-//! How old a replica's rows may be that does not lead: what `consistency=stale` reads, and how stale it is.
+//! Staleness tracking for follower reads (`consistency=stale`).
 //!
-//! With each sign of life a leader tells how far it has committed, unless it has not heard from a majority for so long that there
-//! may be another (`group/network.rs`). Once this replica has applied that far, its rows are at least as new as that sign. Only this
-//! node's steady clock is asked: how long ago did it come?
+//! Each heartbeat carries the leader's commit index, unless the leader has been out of contact with
+//! a quorum long enough for another leader to exist (`raft::network`). Once the replica has applied
+//! that index, its data is at least as recent as the heartbeat. The heartbeat's age is measured
+//! with the local monotonic clock only.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// Signs that are remembered until what they told is applied; then every other one goes, which makes the answer too old,
-/// never too young.
-const MAX_MARKS: usize = 64;
+/// Maximum number of heartbeats tracked until their commit index is applied. Beyond it, every
+/// second one is dropped, which can only overestimate staleness.
+const MAX_HEARTBEATS: usize = 64;
 
-/// What leaders told, and when.
+/// Tracks the commit indexes in leader heartbeats and their arrival times.
 #[derive(Debug, Default)]
-pub(crate) struct Heard(Mutex<Marks>);
+pub(crate) struct StalenessTracker(Mutex<HeartbeatLog>);
 
 #[derive(Debug, Default)]
-struct Marks {
-    /// When a sign came, and the last index that it told to be committed.
-    waiting: VecDeque<(Instant, u64)>,
-    /// When the newest sign came of which all is applied.
-    reached: Option<Instant>,
-    /// What the first sign told to be committed.
-    first: Option<u64>,
+struct HeartbeatLog {
+    /// The arrival time and commit index of each tracked heartbeat.
+    pending: VecDeque<(Instant, u64)>,
+    /// The arrival time of the latest heartbeat whose commit index has been applied.
+    latest_applied: Option<Instant>,
+    /// The commit index of the first heartbeat.
+    first_commit_index: Option<u64>,
 }
 
-impl Heard {
-    /// A leader's sign of life came.
-    pub(crate) fn note(&self, committed: Option<u64>) {
+impl StalenessTracker {
+    /// Records a heartbeat from the leader.
+    pub(crate) fn record_heartbeat(&self, committed: Option<u64>) {
         let Some(committed) = committed else { return };
         let now = Instant::now();
-        let mut marks = self.0.lock();
-        marks.first.get_or_insert(committed);
-        match marks.waiting.back_mut() {
-            // The same again, but younger.
+        let mut heartbeats = self.0.lock();
+        heartbeats.first_commit_index.get_or_insert(committed);
+        match heartbeats.pending.back_mut() {
+            // The commit index is unchanged, so only update the time.
             Some((at, last)) if *last == committed => *at = now,
             _ => {
-                if marks.waiting.len() >= MAX_MARKS {
-                    // Not the oldest: a replica that stays further behind than all of them would never reach one.
-                    let mut is_kept = false;
-                    marks.waiting.retain(|_| {
-                        is_kept = !is_kept;
-                        is_kept
+                if heartbeats.pending.len() >= MAX_HEARTBEATS {
+                    // Thin out instead of dropping the oldest. Otherwise a replica that lags behind
+                    // all tracked heartbeats would never reach one.
+                    let mut keep = false;
+                    heartbeats.pending.retain(|_| {
+                        keep = !keep;
+                        keep
                     });
                 }
-                marks.waiting.push_back((now, committed));
+                heartbeats.pending.push_back((now, committed));
             }
         }
     }
 
-    /// Whether everything is here that was committed when the first sign came.
+    /// Returns whether `applied` has reached the commit index of the first heartbeat.
     pub(crate) fn has_caught_up(&self, applied: Option<u64>) -> bool {
-        self.0.lock().first.is_some_and(|first| applied >= Some(first))
+        self.0.lock().first_commit_index.is_some_and(|first| applied >= Some(first))
     }
 
-    /// How old rows are of which everything up to `applied` is here; `None`: nobody knows.
+    /// Returns the staleness of data that is applied up to `applied`, or `None` if it is unknown.
     pub(crate) fn age(&self, applied: Option<u64>) -> Option<Duration> {
-        let mut marks = self.0.lock();
-        while let Some((at, committed)) = marks.waiting.front().copied()
+        let mut heartbeats = self.0.lock();
+        while let Some((at, committed)) = heartbeats.pending.front().copied()
             && applied.is_some_and(|applied| applied >= committed)
         {
-            marks.reached = Some(at);
-            if marks.waiting.len() == 1 {
+            heartbeats.latest_applied = Some(at);
+            if heartbeats.pending.len() == 1 {
                 break;
             }
-            marks.waiting.pop_front();
+            heartbeats.pending.pop_front();
         }
-        marks.reached.map(|at| at.elapsed())
+        heartbeats.latest_applied.map(|at| at.elapsed())
     }
 }
 
@@ -77,33 +79,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_are_as_old_as_the_newest_sign_of_which_all_is_applied() {
-        let heard = Heard::default();
-        assert_eq!(heard.age(Some(9)), None);
-        assert!(!heard.has_caught_up(Some(9)), "nobody has said so");
-        heard.note(Some(5));
+    fn age_is_that_of_the_latest_applied_heartbeat() {
+        let tracker = StalenessTracker::default();
+        assert_eq!(tracker.age(Some(9)), None);
+        assert!(!tracker.has_caught_up(Some(9)), "no heartbeat was received yet");
+        tracker.record_heartbeat(Some(5));
         let first = Instant::now();
-        heard.note(Some(7));
-        assert_eq!(heard.age(Some(4)), None);
-        assert!(heard.age(Some(5)).unwrap() >= first.elapsed());
-        let before = heard.age(Some(6)).unwrap();
-        heard.note(Some(7));
-        assert!(heard.age(Some(7)).unwrap() <= before);
-        assert!(heard.age(Some(6)).is_some(), "what was reached stays reached");
-        assert_eq!([None, Some(4), Some(5)].map(|applied| heard.has_caught_up(applied)), [false, false, true]);
+        tracker.record_heartbeat(Some(7));
+        assert_eq!(tracker.age(Some(4)), None);
+        assert!(tracker.age(Some(5)).unwrap() >= first.elapsed());
+        let before = tracker.age(Some(6)).unwrap();
+        tracker.record_heartbeat(Some(7));
+        assert!(tracker.age(Some(7)).unwrap() <= before);
+        assert!(tracker.age(Some(6)).is_some(), "an applied heartbeat stays applied");
+        assert_eq!([None, Some(4), Some(5)].map(|applied| tracker.has_caught_up(applied)), [false, false, true]);
     }
 
     #[test]
-    fn a_replica_that_stays_far_behind_does_not_seem_ever_older() {
-        let (heard, behind) = (Heard::default(), 3 * MAX_MARKS as u64);
+    fn age_does_not_grow_without_limit_under_constant_lag() {
+        let (tracker, lag) = (StalenessTracker::default(), 3 * MAX_HEARTBEATS as u64);
         let mut half_way = Instant::now();
-        for committed in behind..20 * behind {
-            if committed == 10 * behind {
+        for committed in lag..20 * lag {
+            if committed == 10 * lag {
                 half_way = Instant::now();
             }
-            heard.note(Some(committed));
-            heard.age(Some(committed - behind));
+            tracker.record_heartbeat(Some(committed));
+            tracker.age(Some(committed - lag));
         }
-        assert!(heard.0.lock().reached >= Some(half_way));
+        assert!(tracker.0.lock().latest_applied >= Some(half_way));
     }
 }

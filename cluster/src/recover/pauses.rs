@@ -1,6 +1,8 @@
-//! Work whose findings are worth nothing once this process has stood still: stopped by a signal, or in a machine that was paused.
+//! Aborts work whose results are invalidated by a process pause, such as a stop signal or a
+//! suspended VM.
 //!
-//! Every time limit has run out then, so whoever was asked seems silent, though nobody has listened.
+//! After a pause every timeout has expired, so all probed nodes appear unreachable although this
+//! process was simply not running.
 
 use std::time::Duration;
 
@@ -8,27 +10,28 @@ use tokio::time::Instant;
 
 use crate::{Error, Result};
 
-/// Between two looks at the time.
+/// Interval between clock checks.
 const TICK: Duration = Duration::from_millis(100);
-/// A look that is so late was not only kept waiting by other work.
-pub(crate) const PAUSE: Duration = Duration::from_secs(3);
+/// A tick that is delayed by this much indicates a process pause rather than scheduling delay.
+pub(crate) const PAUSE_THRESHOLD: Duration = Duration::from_secs(3);
 
-/// Gives what `work` does; it goes no further once the process has stood still for longer than `pause`.
-pub(crate) async fn unless_paused<T>(pause: Duration, work: impl Future<Output = Result<T>>) -> Result<T> {
+/// Runs `work` and returns its result. Aborts it with an error if the process is paused for longer
+/// than `threshold`.
+pub(crate) async fn abort_on_pause<T>(threshold: Duration, work: impl Future<Output = Result<T>>) -> Result<T> {
     let paused = async {
         loop {
             let before = Instant::now();
             tokio::time::sleep(TICK).await;
-            if before.elapsed() > TICK + pause {
+            if before.elapsed() > TICK + threshold {
                 return before.elapsed();
             }
         }
     };
     tokio::select! {
-        // The time first, whatever else has woken the task.
+        // Check for a pause first, regardless of what woke the task.
         biased;
-        paused = paused => Err(Error::TryAgain(format!("this node has stood still for {} s and knows no more who is there", paused.as_secs()))),
-        done = work => done,
+        paused = paused => Err(Error::Unavailable(format!("this node was paused for {} s, so its view of node liveness is stale", paused.as_secs()))),
+        result = work => result,
     }
 }
 
@@ -37,16 +40,16 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_time_limit_that_ran_out_while_the_thread_stood_still_is_not_acted_on() {
-        let silent = || async { Ok(tokio::time::timeout(2 * TICK, std::future::pending::<()>()).await.is_err()) };
-        assert!(unless_paused(Duration::from_secs(60), silent()).await.unwrap());
-        let stands_still = async {
+    async fn timeout_that_expired_during_a_pause_is_not_acted_on() {
+        let times_out = || async { Ok(tokio::time::timeout(2 * TICK, std::future::pending::<()>()).await.is_err()) };
+        assert!(abort_on_pause(Duration::from_secs(60), times_out()).await.unwrap());
+        let block_thread = async {
             let until = Instant::now() + 3 * TICK;
             while Instant::now() < until {
                 std::hint::spin_loop();
             }
         };
-        let (found, ()) = tokio::join!(biased; unless_paused(TICK, silent()), stands_still);
-        assert!(matches!(found, Err(Error::TryAgain(_))), "{found:?}");
+        let (result, ()) = tokio::join!(biased; abort_on_pause(TICK, times_out()), block_thread);
+        assert!(matches!(result, Err(Error::Unavailable(_))), "{result:?}");
     }
 }

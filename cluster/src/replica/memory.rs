@@ -1,4 +1,5 @@
-//! Whether a replica has memory for more points: those of a writer, who waits a little, and those of a leader that it follows.
+//! Memory backpressure for client writes, which wait briefly for a flush, and for entries
+//! replicated from the leader.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -7,99 +8,113 @@ use super::{LOG_SLACK_BYTES, Replica};
 use crate::group::LogId;
 use crate::{Error, Result};
 
-/// How long a write waits for a flush before it is refused.
-const MEMORY_WAIT: Duration = Duration::from_secs(2);
+/// Maximum time for which a write waits for a flush before it is rejected.
+const MEMORY_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Why a leader's entries were not taken. It holds until the log ends elsewhere.
-pub(super) struct Refusal {
+/// The reason why entries from the leader were rejected. It applies until the end of the log
+/// changes.
+pub(super) struct AppendRejection {
     log_end: Option<LogId>,
-    why: String,
+    reason: String,
 }
 
 impl Replica {
-    /// Whether its memtable is full.
-    pub(crate) fn wants_seal(&self) -> bool {
-        self.parts.store.wants_seal(self.parts.progress.memory.seal_at())
+    /// Returns whether the memtable is full.
+    pub(crate) fn should_seal(&self) -> bool {
+        self.parts.store.should_seal(self.parts.progress.memory.seal_threshold())
     }
 
-    /// Waits a little where flushes are behind, so that a burst is slowed down before it is refused.
+    /// Waits briefly if flushes are behind, so that a burst is throttled before it is rejected.
     pub(super) async fn wait_for_memory(&self) -> Result<()> {
-        self.parts.room.check()?;
+        self.parts.disk_space.ensure_reserve()?;
         let limit = self.parts.progress.memory.limit();
-        let full = || self.holds_more_than(limit);
-        if !full() {
+        let is_full = || self.memtables_exceed(limit);
+        if !is_full() {
             return Ok(());
         }
-        // Its share may have shrunk, or it has come to lead, since the last entry. A flush that has failed keeps its pause.
-        if self.wants_seal() {
-            self.parts.progress.wake_upkeep();
+        // Since the last entry, the replica's share may have shrunk or it may have become leader. A
+        // failed flush still observes its backoff.
+        if self.should_seal() {
+            self.parts.progress.wake_maintenance();
         }
         let freed = async {
             loop {
-                let freed = self.parts.progress.freed.notified();
-                if !full() {
+                let freed = self.parts.progress.memory_freed.notified();
+                if !is_full() {
                     return;
                 }
                 freed.await;
             }
         };
-        // Where flushes find no room, waiting does not help.
-        self.refuse_if_flushes_fail()?;
-        // Files that this replica had missed may free it too, and tell nobody.
-        if tokio::time::timeout(MEMORY_WAIT, freed).await.is_ok() || !full() {
+        // Waiting does not help if flushes fail because the disk is full.
+        self.ensure_flushes_have_space()?;
+        // Fetching missed files can also free memory, without a notification.
+        if tokio::time::timeout(MEMORY_WAIT_TIMEOUT, freed).await.is_ok() || !is_full() {
             return Ok(());
         }
-        self.parts.metrics.refused.inc();
-        self.refuse_if_flushes_fail()?;
-        Err(Error::Overloaded { what: format!("the memory of {} (points not yet in files)", self.parts.name), limit })
+        self.parts.metrics.writes_rejected.inc();
+        self.ensure_flushes_have_space()?;
+        Err(Error::Overloaded { resource: format!("the memtable budget of {}", self.parts.name), limit })
     }
 
-    /// Takes note of a flush that found no room, or of one that did.
-    pub(crate) fn note_flush(&self, found_room: bool) {
-        self.flushes_fail.store(!found_room, Ordering::Relaxed);
-        if !found_room {
-            self.parts.room.note_refusal();
+    /// Records whether the last flush had enough disk space.
+    pub(crate) fn record_flush(&self, had_space: bool) {
+        self.flush_out_of_space.store(!had_space, Ordering::Relaxed);
+        if !had_space {
+            self.parts.disk_space.record_disk_full();
         }
     }
 
-    /// An error where flushes find no room, which is then why memory is full.
-    pub(crate) fn refuse_if_flushes_fail(&self) -> Result<()> {
-        match self.flushes_fail.load(Ordering::Relaxed) {
-            true => Err(self.parts.room.full()),
+    /// Fails if flushes are running out of disk space, which is then the real cause of full
+    /// memtables.
+    pub(crate) fn ensure_flushes_have_space(&self) -> Result<()> {
+        match self.flush_out_of_space.load(Ordering::Relaxed) {
+            true => Err(self.parts.disk_space.disk_full_error()),
             false => Ok(()),
         }
     }
 
-    /// Whether this member can take so many bytes of a leader's entries: an error now, and the leader tries again in a
-    /// moment, instead of the group's end here. One that cannot get files either has no end to what it holds in memory.
-    pub(crate) fn may_follow(&self, bytes: usize) -> Result<()> {
-        self.make_room_to_follow(bytes)
-            .inspect_err(|error| *self.refusal.lock() = Some(Refusal { log_end: self.parts.log.last(), why: error.to_string() }))
+    /// Checks that this follower can accept `bytes` of entries. An error makes the leader retry
+    /// shortly, instead of stopping the group here.
+    ///
+    /// Memory is checked too, because a follower that cannot fetch files would otherwise grow its
+    /// memtables without limit.
+    pub(crate) fn admit_entries(&self, bytes: usize) -> Result<()> {
+        self.reserve_for_entries(bytes).inspect_err(|error| {
+            *self.last_rejection.lock() = Some(AppendRejection { log_end: self.parts.log.last(), reason: error.to_string() })
+        })
     }
 
-    /// Why its shard cannot count on it for writes, if so: its disk is full, or it takes no entries. That ends by itself with the cause.
-    pub(crate) fn stalled(&self) -> Option<String> {
+    /// Returns the reason why this replica cannot accept writes, if any: its disk is full, or it
+    /// rejects entries. The condition clears with its cause.
+    pub(crate) fn stall_reason(&self) -> Option<String> {
         let log_end = self.parts.log.last();
-        let refused = || self.refusal.lock().as_ref().filter(|refusal| refusal.log_end == log_end).map(|refusal| refusal.why.clone());
-        self.parts.room.check().err().map(|full| full.to_string()).or_else(refused)
+        let rejection_reason = || {
+            self.last_rejection.lock().as_ref().filter(|rejection| rejection.log_end == log_end).map(|rejection| rejection.reason.clone())
+        };
+        self.parts.disk_space.ensure_reserve().err().map(|error| error.to_string()).or_else(rejection_reason)
     }
 
-    fn make_room_to_follow(&self, bytes: usize) -> Result<()> {
+    fn reserve_for_entries(&self, bytes: usize) -> Result<()> {
         self.parts.log.reserve(bytes + LOG_SLACK_BYTES)?;
         let limit = self.parts.progress.memory.limit_without_files();
-        if self.lacks_files.load(Ordering::Relaxed) && self.holds_more_than(limit) {
-            return Err(Error::Overloaded { what: format!("the memory of {} (points whose files it lacks)", self.parts.name), limit });
+        if self.is_missing_files.load(Ordering::Relaxed) && self.memtables_exceed(limit) {
+            return Err(Error::Overloaded {
+                resource: format!("the memtable budget of {} (waiting for missing files)", self.parts.name),
+                limit,
+            });
         }
         Ok(())
     }
 
-    /// Whether memtables hold more bytes than that. What is noted at each entry may be too much since: files that were missed came.
-    fn holds_more_than(&self, bytes: u64) -> bool {
-        self.parts.progress.memory.held() > bytes && self.parts.store.memtable_bytes() > bytes
+    /// Returns whether the memtables exceed `bytes`. The usage recorded at the last entry may be
+    /// too high if missed files have arrived since, so the store is checked as well.
+    fn memtables_exceed(&self, bytes: u64) -> bool {
+        self.parts.progress.memory.used() > bytes && self.parts.store.memtable_bytes() > bytes
     }
 
-    /// Takes note whether there are files that this replica could not get when it last tried.
-    pub(crate) fn note_lack(&self, lacks_files: bool) {
-        self.lacks_files.store(lacks_files, Ordering::Relaxed);
+    /// Records whether the last attempt to fetch missing files failed.
+    pub(crate) fn set_missing_files(&self, is_missing_files: bool) {
+        self.is_missing_files.store(is_missing_files, Ordering::Relaxed);
     }
 }

@@ -1,8 +1,10 @@
-//! This node's member of one shard's group.
+//! The local replica of one shard.
 //!
-//! A write is let in where there is memory for it (`memory.rs`). Writes that wait together become one entry of the log (`queue.rs`);
-//! an entry of upkeep is proposed alone, and both are answered (`write.rs`). Who leads and who belongs to the group is in
-//! `membership.rs`. How much goes into one entry is in `together.rs`, what fits none in `pieces.rs`.
+//! A write is admitted when there is memory for it (`backpressure`). Concurrent writes are
+//! committed as one log entry (`write_queue`), while maintenance entries are proposed individually;
+//! `write` has both entry points. `batching` determines how much goes into one entry,
+//! `chunked_write` splits writes that are too large for one, and `membership` reports the group's
+//! leader and members.
 
 mod membership;
 mod memory;
@@ -18,65 +20,66 @@ use model::{LogIndex, ShardId};
 use openraft::Raft;
 use openraft::async_runtime::WatchReceiver;
 use parking_lot::Mutex;
-use storage::{Shard, View};
+use storage::{ReadView, Shard};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, RwLock};
 
-pub(crate) use self::membership::CUT_OFF_AFTER;
-use self::memory::Refusal;
-use self::queue::Queue;
-use crate::directory::room::Room;
-use crate::files::Arriving;
-use crate::forward::Has;
-use crate::group::Types;
-use crate::group::leadership::Leadership;
+pub(crate) use self::membership::PARTITION_TIMEOUT;
+use self::memory::AppendRejection;
+use self::queue::WriteQueue;
+use crate::directory::room::DiskSpaceMonitor;
+use crate::files::IncomingTransfers;
+use crate::forward::ReplicaProgress;
+use crate::group::TypeConfig;
+use crate::group::leadership::LeadershipChecker;
 use crate::health::{GroupHealth, Health};
-use crate::log_store::Log;
+use crate::log_store::RaftLog;
 use crate::metrics::Metrics;
 use crate::node::Clock;
-use crate::state_machine::{Progress, ShardMachine};
+use crate::state_machine::{ApplyProgress, ShardStateMachine};
 use crate::{Error, Result};
 
-/// Room that the log keeps for upkeep and for openraft's own entries when writes find none.
+/// Log space reserved for maintenance and openraft's internal entries, which writes may not use.
 pub(crate) const LOG_SLACK_BYTES: usize = 1 << 20;
 
-/// How a replica is put together.
+/// The components from which a [`Replica`] is built.
 pub(crate) struct ReplicaParts {
     pub(crate) shard: ShardId,
     pub(crate) name: String,
     pub(crate) store: Arc<Shard>,
-    pub(crate) raft: Raft<Types, ShardMachine>,
-    pub(crate) log: Arc<Log>,
-    pub(crate) leadership: Leadership,
-    pub(crate) progress: Arc<Progress>,
+    pub(crate) raft: Raft<TypeConfig, ShardStateMachine>,
+    pub(crate) log: Arc<RaftLog>,
+    pub(crate) leadership: LeadershipChecker,
+    pub(crate) progress: Arc<ApplyProgress>,
     pub(crate) health: Arc<GroupHealth>,
     pub(crate) node_health: Arc<Health>,
-    pub(crate) room: Arc<Room>,
+    pub(crate) disk_space: Arc<DiskSpaceMonitor>,
     pub(crate) runtime: Handle,
     pub(crate) metrics: Metrics,
     pub(crate) clock: Clock,
     pub(crate) max_waiting_bytes: usize,
 }
 
-/// One member of one shard's group.
+/// A member of one shard's Raft group.
 pub(crate) struct Replica {
     parts: ReplicaParts,
-    queue: Mutex<Queue>,
-    /// Shared by the writes whose pieces are on their way: an entry that would end these waits for them, and later ones for it.
-    pieces: RwLock<()>,
-    /// Held by whoever leads while its group's members change, or its range does: never both.
-    changing: tokio::sync::Mutex<()>,
-    /// Held by whoever leads from the flush before a split until that is proposed.
-    splitting: Arc<tokio::sync::Mutex<()>>,
-    /// Tells the writer that forms the next group that there is a place for it.
-    place: Notify,
-    settled: Notify,
-    lacks_files: AtomicBool,
-    /// Whether its last flush found no room: other shards' may.
-    flushes_fail: AtomicBool,
-    /// The last time that it could not take a leader's entries.
-    refusal: Mutex<Option<Refusal>>,
-    arriving: Arc<Arriving>,
+    queue: Mutex<WriteQueue>,
+    /// Held shared by chunked writes in flight. An entry that would abort them takes it
+    /// exclusively, so it waits for them and later chunked writes wait for it.
+    chunked_write_lock: RwLock<()>,
+    /// Held by the leader during a membership change or a range change, which must not overlap.
+    reconfig_lock: tokio::sync::Mutex<()>,
+    /// Held by the leader from the flush that precedes a split until the split is proposed.
+    split_lock: Arc<tokio::sync::Mutex<()>>,
+    /// Notifies the writer that forms the next group that an in-flight slot is free.
+    slot_freed: Notify,
+    write_completed: Notify,
+    is_missing_files: AtomicBool,
+    /// Whether this replica's last flush ran out of disk space. Other shards may still succeed.
+    flush_out_of_space: AtomicBool,
+    /// The most recent rejection of entries from the leader.
+    last_rejection: Mutex<Option<AppendRejection>>,
+    incoming_transfers: Arc<IncomingTransfers>,
 }
 
 impl Replica {
@@ -84,15 +87,15 @@ impl Replica {
         Arc::new(Replica {
             parts,
             queue: Mutex::default(),
-            pieces: RwLock::default(),
-            changing: tokio::sync::Mutex::default(),
-            splitting: Arc::default(),
-            place: Notify::new(),
-            settled: Notify::new(),
-            lacks_files: AtomicBool::new(false),
-            flushes_fail: AtomicBool::new(false),
-            refusal: Mutex::default(),
-            arriving: Arc::default(),
+            chunked_write_lock: RwLock::default(),
+            reconfig_lock: tokio::sync::Mutex::default(),
+            split_lock: Arc::default(),
+            slot_freed: Notify::new(),
+            write_completed: Notify::new(),
+            is_missing_files: AtomicBool::new(false),
+            flush_out_of_space: AtomicBool::new(false),
+            last_rejection: Mutex::default(),
+            incoming_transfers: Arc::default(),
         })
     }
 
@@ -108,15 +111,15 @@ impl Replica {
         &self.parts.store
     }
 
-    pub(crate) fn log(&self) -> &Log {
+    pub(crate) fn log(&self) -> &RaftLog {
         &self.parts.log
     }
 
-    pub(crate) fn raft(&self) -> &Raft<Types, ShardMachine> {
+    pub(crate) fn raft(&self) -> &Raft<TypeConfig, ShardStateMachine> {
         &self.parts.raft
     }
 
-    pub(crate) fn leadership(&self) -> &Leadership {
+    pub(crate) fn leadership(&self) -> &LeadershipChecker {
         &self.parts.leadership
     }
 
@@ -124,11 +127,11 @@ impl Replica {
         &self.parts.health
     }
 
-    pub(crate) fn room(&self) -> &Room {
-        &self.parts.room
+    pub(crate) fn disk_space(&self) -> &DiskSpaceMonitor {
+        &self.parts.disk_space
     }
 
-    /// The groups' own threads.
+    /// Returns the Raft runtime.
     pub(crate) fn runtime(&self) -> &Handle {
         &self.parts.runtime
     }
@@ -137,50 +140,53 @@ impl Replica {
         &self.parts.metrics
     }
 
-    /// Why it takes no part any more, if so.
-    pub(crate) fn stopped(&self) -> Option<String> {
-        self.parts.health.stopped().map(str::to_owned).or_else(|| self.parts.node_health.stopped())
+    /// Returns the reason why this replica or its node has stopped, if any.
+    pub(crate) fn stop_reason(&self) -> Option<String> {
+        self.parts.health.stop_reason().map(str::to_owned).or_else(|| self.parts.node_health.stop_reason())
     }
 
-    pub(crate) fn refuse_if_stopped(&self) -> Result<()> {
-        match self.stopped() {
-            Some(why) => Err(Error::Stopped { what: self.parts.name.clone(), why }),
+    pub(crate) fn ensure_running(&self) -> Result<()> {
+        match self.stop_reason() {
+            Some(reason) => Err(Error::Stopped { group: self.parts.name.clone(), reason }),
             None => Ok(()),
         }
     }
 
-    /// The files that it is receiving.
-    pub(crate) fn arriving(&self) -> &Arc<Arriving> {
-        &self.arriving
+    /// Returns the files that this replica is receiving.
+    pub(crate) fn incoming_transfers(&self) -> &Arc<IncomingTransfers> {
+        &self.incoming_transfers
     }
 
-    /// Held while the members of the group that it leads change, or its range does.
-    pub(crate) fn changing(&self) -> &tokio::sync::Mutex<()> {
-        &self.changing
+    /// Returns the lock that the leader holds during a membership or range change.
+    pub(crate) fn reconfig_lock(&self) -> &tokio::sync::Mutex<()> {
+        &self.reconfig_lock
     }
 
-    /// Held while a split of the shard that it leads is begun.
-    pub(crate) fn splitting(&self) -> &Arc<tokio::sync::Mutex<()>> {
-        &self.splitting
+    /// Returns the lock that the leader holds while it starts a split.
+    pub(crate) fn split_lock(&self) -> &Arc<tokio::sync::Mutex<()>> {
+        &self.split_lock
     }
 
-    /// How much of the shard this member has.
-    pub(crate) fn has(&self) -> Has {
+    /// Returns this replica's catch-up progress.
+    pub(crate) fn catch_up_progress(&self) -> ReplicaProgress {
         let stats = self.parts.store.stats();
-        Has { whole: stats.applied.filter(|_| stats.behind == 0), received: self.arriving.received() }
+        ReplicaProgress {
+            complete_index: stats.applied.filter(|_| stats.edits_behind == 0),
+            received_bytes: self.incoming_transfers.received_bytes(),
+        }
     }
 
-    /// The last entry that brought files, as the one who leads knows it; `None`: there may be others, of earlier leaders, that
-    /// are not applied here yet.
-    pub(crate) fn newest_files(&self) -> Option<LogIndex> {
+    /// Returns the index of the last entry that added files, as known to the leader. Returns `None`
+    /// while entries from earlier terms may still be unapplied.
+    pub(crate) fn last_manifest_index(&self) -> Option<LogIndex> {
         let metrics = self.parts.raft.metrics().borrow_watched().clone();
-        let knows = metrics.last_applied.is_some_and(|id| id.leader_id.term == metrics.current_term);
+        let is_up_to_date = metrics.last_applied.is_some_and(|id| id.leader_id.term == metrics.current_term);
         let flushed = self.parts.store.stats().flushed.unwrap_or_default();
-        knows.then(|| flushed.max(LogIndex(self.parts.progress.newest_files.load(Ordering::Acquire))))
+        is_up_to_date.then(|| flushed.max(LogIndex(self.parts.progress.last_manifest_index.load(Ordering::Acquire))))
     }
 
-    /// What the shard holds now, without asking whether that is the newest: see `read_point/mod.rs`.
-    pub(crate) fn view(&self) -> View {
+    /// Returns the current view without confirming leadership; see `replica::read`.
+    pub(crate) fn view(&self) -> ReadView {
         self.parts.store.view()
     }
 }

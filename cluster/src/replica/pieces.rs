@@ -1,44 +1,44 @@
-//! A part of a request that does not fit one entry of the log, as several that do.
+//! Splitting of a shard write that is too large for one log entry into chunks.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use model::PointBatch;
-use storage::entry::{MAX_ENTRY_BYTES, Piece, WritePart};
+use storage::entry::{MAX_ENTRY_BYTES, ShardWrite, WriteChunk};
 
-/// What an entry and a part of it add to their batches, at most.
-pub(crate) const PART_OVERHEAD_BYTES: usize = 128;
-/// Bytes of batches in one part: it fits an entry alone.
-pub(crate) const MAX_PART_BYTES: usize = MAX_ENTRY_BYTES - 2 * PART_OVERHEAD_BYTES;
+/// Maximum encoded overhead of an entry and one shard write, beyond the batches.
+pub(crate) const WRITE_OVERHEAD_BYTES: usize = 128;
+/// Maximum size of a shard write that fits in a single entry.
+pub(crate) const MAX_WRITE_BYTES: usize = MAX_ENTRY_BYTES - 2 * WRITE_OVERHEAD_BYTES;
 
-/// Bytes that a part takes in an entry, at most.
-pub(crate) fn bytes_of(part: &WritePart) -> usize {
-    PART_OVERHEAD_BYTES + part.batches.iter().map(|b| b.encoded_len_bound() + 8).sum::<usize>()
+/// Returns an upper bound on the encoded size of a shard write.
+pub(crate) fn encoded_size(write: &ShardWrite) -> usize {
+    WRITE_OVERHEAD_BYTES + write.batches.iter().map(|b| b.encoded_len_bound() + 8).sum::<usize>()
 }
 
-/// Cuts a part into pieces that fit an entry each, with its rows in their order.
-pub(crate) fn cut(part: WritePart) -> Vec<Piece> {
+/// Splits a shard write into chunks that each fit in one entry, preserving row order.
+pub(crate) fn split_into_chunks(write: ShardWrite) -> Vec<WriteChunk> {
     let mut lists: Vec<Vec<PointBatch>> = Vec::new();
-    let mut room = 0;
-    let mut batches: VecDeque<PointBatch> = part.batches.into();
+    let mut remaining = 0;
+    let mut batches: VecDeque<PointBatch> = write.batches.into();
     while let Some(batch) = batches.pop_front() {
         let bytes = batch.encoded_len_bound() + 8;
-        if bytes + PART_OVERHEAD_BYTES > MAX_PART_BYTES && batch.rows() > 1 {
+        if bytes + WRITE_OVERHEAD_BYTES > MAX_WRITE_BYTES && batch.rows() > 1 {
             let middle = batch.rows() / 2;
             batches.push_front(batch.slice(middle, batch.rows()));
             batches.push_front(batch.slice(0, middle));
             continue;
         }
-        if lists.is_empty() || room < bytes {
+        if lists.is_empty() || remaining < bytes {
             lists.push(Vec::new());
-            room = MAX_PART_BYTES - PART_OVERHEAD_BYTES;
+            remaining = MAX_WRITE_BYTES - WRITE_OVERHEAD_BYTES;
         }
-        room = room.saturating_sub(bytes);
-        lists.last_mut().expect("just made").push(batch);
+        remaining = remaining.saturating_sub(bytes);
+        lists.last_mut().expect("a list was just pushed").push(batch);
     }
     let count = lists.len() as u32;
-    let piece = |(number, batches)| Piece { number, count, part: Arc::new(WritePart { batches, ..part }) };
-    (0..).zip(lists).map(piece).collect()
+    let chunk = |(number, batches)| WriteChunk { index: number, count, write: Arc::new(ShardWrite { batches, ..write }) };
+    (0..).zip(lists).map(chunk).collect()
 }
 
 #[cfg(test)]
@@ -58,23 +58,30 @@ mod tests {
         batch
     }
 
-    fn part(batches: Vec<PointBatch>) -> WritePart {
-        WritePart { origin: 7, sequence: 3, arrived: Timestamp(0), range_version: Epoch(1), retry_window: RetryWindow::Recent, batches }
+    fn shard_write(batches: Vec<PointBatch>) -> ShardWrite {
+        ShardWrite {
+            producer_id: 7,
+            sequence: 3,
+            arrived_at: Timestamp(0),
+            range_version: Epoch(1),
+            retry_window: RetryWindow::Recent,
+            batches,
+        }
     }
 
     #[test]
-    fn a_large_part_is_cut_into_pieces_that_fit_and_keep_every_row_in_order() {
-        let whole = part(vec![batch(1, 100_000), batch(2, 10), batch(3, 70_000)]);
-        let pieces = cut(whole.clone());
-        assert!(pieces.len() > 2);
+    fn large_write_is_split_into_chunks_that_fit_and_preserve_row_order() {
+        let original = shard_write(vec![batch(1, 100_000), batch(2, 10), batch(3, 70_000)]);
+        let chunks = split_into_chunks(original.clone());
+        assert!(chunks.len() > 2);
         let mut times: Vec<(TableId, i64)> = Vec::new();
-        for (number, piece) in pieces.iter().enumerate() {
-            assert!(bytes_of(&piece.part) <= MAX_PART_BYTES);
-            assert_eq!((piece.number as usize, piece.count as usize), (number, pieces.len()));
-            assert_eq!(WritePart { batches: Vec::new(), ..*piece.part }, part(Vec::new()));
-            times.extend(piece.part.batches.iter().flat_map(|b| b.times.iter().map(|&t| (b.table, t))));
+        for (number, chunk) in chunks.iter().enumerate() {
+            assert!(encoded_size(&chunk.write) <= MAX_WRITE_BYTES);
+            assert_eq!((chunk.index as usize, chunk.count as usize), (number, chunks.len()));
+            assert_eq!(ShardWrite { batches: Vec::new(), ..*chunk.write }, shard_write(Vec::new()));
+            times.extend(chunk.write.batches.iter().flat_map(|b| b.times.iter().map(|&t| (b.table, t))));
         }
-        let all: Vec<(TableId, i64)> = whole.batches.iter().flat_map(|b| b.times.iter().map(|&t| (b.table, t))).collect();
+        let all: Vec<(TableId, i64)> = original.batches.iter().flat_map(|b| b.times.iter().map(|&t| (b.table, t))).collect();
         assert_eq!(times, all);
     }
 }

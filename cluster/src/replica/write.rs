@@ -1,119 +1,129 @@
-//! How a write, or an entry of the shard's own upkeep, gets into the log, and what its sender is told.
+//! Proposing writes and maintenance entries to a shard's log, and returning their results.
 //!
-//! A part that does not fit an entry is cut by rows into pieces, an entry each, which wait together and follow each other in the
-//! log; the shard stores them when it has the last one.
+//! A shard write that does not fit in one entry is split by rows into chunks of one entry each. The
+//! chunks are enqueued together and are consecutive in the log. The shard stores them when it
+//! applies the last one.
 
 use std::sync::Arc;
 
 use model::NodeId;
 use openraft::errors::{ClientWriteError, Fatal, RaftError};
-use storage::entry::{Entry, Outcome, WritePart};
+use storage::entry::{ApplyOutcome, Entry, ShardWrite};
 use storage::wal::record::MAX_PAYLOAD_BYTES;
 use tokio::sync::oneshot;
 
 use super::Replica;
-use super::pieces::{MAX_PART_BYTES, PART_OVERHEAD_BYTES, bytes_of, cut};
-use super::queue::{Answered, Points, Unanswered, Waiting, form_in_time};
-use crate::group::{Answer, Proposal, Types};
-use crate::node::Applied;
+use super::pieces::{MAX_WRITE_BYTES, WRITE_OVERHEAD_BYTES, encoded_size, split_into_chunks};
+use super::queue::{CompletionGuard, PendingWrite, ResultReceiver, WritePayload, form_group_when_ready};
+use crate::group::{ApplyResponse, Proposal, TypeConfig};
+use crate::node::ApplyResult;
 use crate::{Error, Result};
 
 impl Replica {
-    /// Has a part kept: synced by a majority, committed, applied.
-    pub(crate) async fn write(self: &Arc<Replica>, part: WritePart) -> Result<Applied> {
-        let answered = self.take(part, None).await?;
-        self.answer(answered.await)
+    /// Performs a shard write. Returns once it is durable on a quorum, committed and applied.
+    pub(crate) async fn write(self: &Arc<Replica>, write: ShardWrite) -> Result<ApplyResult> {
+        let result_rx = self.submit(write, None).await?;
+        self.resolve_result(result_rx.await)
     }
 
-    /// Takes a part in; gives where its [answer](Replica::answer) will come.
-    pub(crate) async fn take(self: &Arc<Replica>, part: WritePart, unanswered: Option<Unanswered>) -> Result<Answered> {
-        self.refuse_if_stopped()?;
-        self.wait_for_memory().await.map_err(|error| self.as_leader(error))?;
-        // The leader's clock, not that of whoever routes: of those there are many, and one is always wrong.
-        let part = WritePart { arrived: (self.parts.clock)(), ..part };
-        let bytes = bytes_of(&part);
-        if bytes <= MAX_PART_BYTES {
-            let (waiting, answered) = Waiting::new(Points::Part(part), bytes, unanswered);
-            let forming = self.enqueue([waiting], bytes)?;
-            form_in_time(forming).await;
-            return Ok(answered);
+    /// Submits a shard write and returns the receiver for its result, to be passed to
+    /// [`resolve_result`](Replica::resolve_result).
+    pub(crate) async fn submit(
+        self: &Arc<Replica>,
+        write: ShardWrite,
+        completion_guard: Option<CompletionGuard>,
+    ) -> Result<ResultReceiver> {
+        self.ensure_running()?;
+        self.wait_for_memory().await.map_err(|error| self.error_or_redirect(error))?;
+        // Use the leader's clock. There are many routing nodes, and one of them always has a wrong
+        // clock.
+        let write = ShardWrite { arrived_at: (self.parts.clock)(), ..write };
+        let bytes = encoded_size(&write);
+        if bytes <= MAX_WRITE_BYTES {
+            let (pending, result_rx) = PendingWrite::new(WritePayload::Write(write), bytes, completion_guard);
+            let guard = self.enqueue([pending], bytes)?;
+            form_group_when_ready(guard).await;
+            return Ok(result_rx);
         }
-        // Boxed: it is rare, and every write would hold its room.
-        let applied = Box::pin(self.write_in_pieces(part)).await?;
-        let (answer, answered) = oneshot::channel();
-        let _ = answer.send(Ok(applied));
-        Ok(answered)
+        // Box this cold path to keep the write future small.
+        let applied = Box::pin(self.write_chunked(write)).await?;
+        let (result_tx, result_rx) = oneshot::channel();
+        let _ = result_tx.send(Ok(applied));
+        Ok(result_rx)
     }
 
-    /// Has a part kept that does not fit an entry: all of it or nothing.
-    async fn write_in_pieces(self: &Arc<Replica>, part: WritePart) -> Result<Applied> {
-        let _on_their_way = self.pieces.read().await;
-        let queued = cut(part).into_iter().map(|piece| {
-            // Each counts as a full entry, so that nothing else goes into it.
-            let bytes = bytes_of(&piece.part).max(MAX_PART_BYTES);
-            Waiting::new(Points::Piece(piece), bytes, None)
+    /// Atomically performs a shard write that does not fit in one entry.
+    async fn write_chunked(self: &Arc<Replica>, write: ShardWrite) -> Result<ApplyResult> {
+        let _in_flight = self.chunked_write_lock.read().await;
+        let queued = split_into_chunks(write).into_iter().map(|chunk| {
+            // Count each chunk as a full entry, so that nothing is batched with it.
+            let bytes = encoded_size(&chunk.write).max(MAX_WRITE_BYTES);
+            PendingWrite::new(WritePayload::Chunk(chunk), bytes, None)
         });
-        let (waiting, answers): (Vec<Waiting>, Vec<Answered>) = queued.unzip();
-        let bytes = waiting.iter().map(|piece| piece.bytes).sum();
-        // All of them or none enter the queue.
-        let forming = self.enqueue(waiting, bytes)?;
-        form_in_time(forming).await;
-        for answer in answers {
-            let applied = self.answer(answer.await)?;
+        let (pending, receivers): (Vec<PendingWrite>, Vec<ResultReceiver>) = queued.unzip();
+        let bytes = pending.iter().map(|chunk| chunk.bytes).sum();
+        // Enqueue all chunks or none.
+        let guard = self.enqueue(pending, bytes)?;
+        form_group_when_ready(guard).await;
+        for receiver in receivers {
+            let applied = self.resolve_result(receiver.await)?;
             match applied.outcome {
-                Outcome::Done => {}
-                Outcome::Ignored => {
-                    let why = "another leader came between the pieces of a large write".to_owned();
-                    return Err(Error::Unknown { shard: self.parts.shard, why });
+                ApplyOutcome::Applied => {}
+                ApplyOutcome::Ignored => {
+                    let reason = "the leader changed between the chunks of a large write".to_owned();
+                    return Err(Error::OutcomeUnknown { shard: self.parts.shard, reason });
                 }
-                // Of the last piece, or of one that speaks for the whole part before: it is known, or cannot be stored.
+                // This is the outcome of the last chunk, or of an earlier one that decides the
+                // entire write because it is a duplicate or cannot be stored.
                 _ => return Ok(applied),
             }
         }
-        unreachable!("the last piece is not answered as one that waits for the next")
+        unreachable!("the last chunk always has a final outcome")
     }
 
-    /// What this member lacks is of no interest to a writer who is to ask another one.
-    fn as_leader(&self, error: Error) -> Error {
-        if self.parts.raft.is_leader() { error } else { self.not_here() }
+    /// Returns `error` on the leader. A follower redirects the writer instead, since its local
+    /// condition is irrelevant.
+    fn error_or_redirect(&self, error: Error) -> Error {
+        if self.parts.raft.is_leader() { error } else { self.not_leader_error() }
     }
 
-    /// What a writer was told; if it was told nothing, that this is unknown.
-    pub(crate) fn answer<E>(&self, told: std::result::Result<Result<Applied>, E>) -> Result<Applied> {
-        told.unwrap_or_else(|_| {
-            let why = self.stopped().unwrap_or_else(|| "its group stopped before it answered".to_owned());
-            Err(Error::Unknown { shard: self.parts.shard, why })
+    /// Converts a received result. A closed channel means that the outcome is unknown.
+    pub(crate) fn resolve_result<E>(&self, received: std::result::Result<Result<ApplyResult>, E>) -> Result<ApplyResult> {
+        received.unwrap_or_else(|_| {
+            let reason = self.stop_reason().unwrap_or_else(|| "the group stopped before responding".to_owned());
+            Err(Error::OutcomeUnknown { shard: self.parts.shard, reason })
         })
     }
 
-    /// Proposes an entry of the shard's own upkeep and waits for its outcome.
-    pub(crate) async fn propose(&self, entry: Entry) -> Result<Outcome> {
-        self.refuse_if_stopped()?;
+    /// Proposes a maintenance entry and waits for its outcome.
+    pub(crate) async fn propose(&self, entry: Entry) -> Result<ApplyOutcome> {
+        self.ensure_running()?;
         let mut bytes = Vec::new();
         entry.encode(&mut bytes);
         if bytes.len() > MAX_PAYLOAD_BYTES {
-            let what = format!("an entry of {} bytes for the log of {}", bytes.len(), self.parts.name);
-            return Err(Error::Overloaded { what, limit: MAX_PAYLOAD_BYTES as u64 });
+            let resource = format!("an entry of {} bytes for the log of {}", bytes.len(), self.parts.name);
+            return Err(Error::Overloaded { resource, limit: MAX_PAYLOAD_BYTES as u64 });
         }
-        let _between_writes = if entry.ends_pieces() { Some(self.pieces.write().await) } else { None };
-        self.parts.log.reserve(bytes.len() + PART_OVERHEAD_BYTES).map_err(|error| self.as_leader(error))?;
-        let stopped = |why: String| Error::Stopped { what: self.parts.name.clone(), why };
+        let _exclusive = if entry.aborts_chunked_write() { Some(self.chunked_write_lock.write().await) } else { None };
+        self.parts.log.reserve(bytes.len() + WRITE_OVERHEAD_BYTES).map_err(|error| self.error_or_redirect(error))?;
+        let stopped_error = |reason: String| Error::Stopped { group: self.parts.name.clone(), reason };
         match self.parts.raft.client_write(Proposal::shard(bytes.into(), entry)).await {
             Ok(response) => match response.data {
-                Answer::Shard(outcomes) => Ok(outcomes.into_iter().next().expect("one entry, one outcome")),
-                other => unreachable!("a shard answers its entries with outcomes, not {other:?}"),
+                ApplyResponse::Shard(outcomes) => Ok(outcomes.into_iter().next().expect("one outcome per entry")),
+                other => unreachable!("unexpected response to a shard entry: {other:?}"),
             },
-            Err(RaftError::APIError(error)) => Err(self.not_written(&error)),
-            Err(RaftError::Fatal(Fatal::Stopped)) if self.stopped().is_none() => Err(Error::ShuttingDown),
-            Err(RaftError::Fatal(error)) => Err(stopped(self.stopped().unwrap_or_else(|| error.to_string()))),
+            Err(RaftError::APIError(error)) => Err(self.map_write_error(&error)),
+            Err(RaftError::Fatal(Fatal::Stopped)) if self.stop_reason().is_none() => Err(Error::ShuttingDown),
+            Err(RaftError::Fatal(error)) => Err(stopped_error(self.stop_reason().unwrap_or_else(|| error.to_string()))),
         }
     }
 
-    pub(super) fn not_written(&self, error: &ClientWriteError<Types>) -> Error {
+    pub(super) fn map_write_error(&self, error: &ClientWriteError<TypeConfig>) -> Error {
         match error {
-            ClientWriteError::ForwardToLeader(to) => Error::NotHere { shard: self.parts.shard, leader: to.leader_id.map(NodeId) },
-            // Appended here, then perhaps replaced by another leader's entry, perhaps not.
-            other => Error::Unknown { shard: self.parts.shard, why: other.to_string() },
+            ClientWriteError::ForwardToLeader(to) => Error::NotLeader { shard: self.parts.shard, leader: to.leader_id.map(NodeId) },
+            // The entry was appended locally, and another leader may or may not have overwritten
+            // it.
+            other => Error::OutcomeUnknown { shard: self.parts.shard, reason: other.to_string() },
         }
     }
 }

@@ -1,75 +1,80 @@
-//! Removes what a replica kept that has left the node.
+//! Crash-safe deletion of the directory of a removed replica.
 //!
-//! That takes many steps, and a crash may come between any two; by the next start the shard may have been placed here again. So
-//! the folder is marked first, and the mark goes last: what is left under it is never opened (`tests`).
+//! Deletion takes many steps and may be interrupted by a crash, and the shard may be assigned to
+//! this node again before the restart. The directory therefore gets a tombstone first, which is
+//! deleted last. A directory with a tombstone is never opened as a replica.
 
 use std::io;
 use std::path::Path;
 
-use storage::disk::Disk;
+use storage::disk::FileSystem;
 
-/// The mark: a file in the replica's folder.
-const MARK: &str = "departed";
+/// The name of the tombstone file in the replica's directory.
+const TOMBSTONE_FILE: &str = "departed";
 
-/// Whether a folder is what a replica left behind.
-pub(crate) fn is_marked(disk: &dyn Disk, dir: &Path) -> io::Result<bool> {
-    Ok(disk.list(dir)?.contains(&dir.join(MARK)))
+/// Returns whether `dir` contains a tombstone.
+pub(crate) fn is_tombstoned(fs: &dyn FileSystem, dir: &Path) -> io::Result<bool> {
+    Ok(fs.list(dir)?.contains(&dir.join(TOMBSTONE_FILE)))
 }
 
-/// Marks a replica's folder, durably.
-pub(crate) fn mark(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
-    if !is_marked(disk, dir)? {
-        disk.create(&dir.join(MARK))?.sync()?;
+/// Durably writes a tombstone into a replica's directory.
+pub(crate) fn write_tombstone(fs: &dyn FileSystem, dir: &Path) -> io::Result<()> {
+    if !is_tombstoned(fs, dir)? {
+        fs.create(&dir.join(TOMBSTONE_FILE))?.sync()?;
     }
-    disk.sync_dir(dir)
+    fs.sync_dir(dir)
 }
 
-/// Removes a marked folder.
-pub(crate) fn remove(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
-    disk.remove_dir_all(&dir.join("wal"))?;
-    disk.remove_dir_all(&dir.join("data"))?;
+/// Deletes a tombstoned directory.
+pub(crate) fn delete_replica_dir(fs: &dyn FileSystem, dir: &Path) -> io::Result<()> {
+    fs.remove_dir_all(&dir.join("wal"))?;
+    fs.remove_dir_all(&dir.join("data"))?;
     let replica = dir.join("replica");
-    if disk.list(dir)?.contains(&replica) {
-        disk.remove(&replica)?;
+    if fs.list(dir)?.contains(&replica) {
+        fs.remove(&replica)?;
     }
-    disk.sync_dir(dir)?;
-    disk.remove_dir_all(dir)
+    fs.sync_dir(dir)?;
+    fs.remove_dir_all(dir)
 }
 
 #[cfg(test)]
 mod tests {
     use std::io::{ErrorKind, Write};
 
-    use storage::disk::FaultyDisk;
+    use storage::disk::FaultInjectionFileSystem;
 
     use super::*;
 
     #[test]
-    fn what_is_left_of_a_replica_is_marked_wherever_its_removal_stops() {
+    fn partially_deleted_replica_is_always_tombstoned() {
         let dir = Path::new("/data/shards/7");
-        let full = FaultyDisk::new(1);
+        let populated = FaultInjectionFileSystem::new(1);
         for name in ["data/MANIFEST", "data/parquet/a.parquet", "data/parquet/b.parquet", "replica", "wal/1.wal", "wal/hard_state"] {
-            let mut file = full.create(&dir.join(name)).unwrap();
+            let mut file = populated.create(&dir.join(name)).unwrap();
             file.write_all(b"rows").unwrap();
             file.sync().unwrap();
         }
-        let mut stops = 0;
+        let mut interruptions = 0;
         for n in 1.. {
-            let disk = full.kill();
-            disk.fail_from(n, ErrorKind::Other);
-            let removed = mark(&disk, dir).and_then(|()| remove(&disk, dir));
-            let (disk, all) = (disk.kill(), full.files().len());
+            let fs = populated.kill();
+            fs.fail_from(n, ErrorKind::Other);
+            let removed = write_tombstone(&fs, dir).and_then(|()| delete_replica_dir(&fs, dir));
+            let (fs, total) = (fs.kill(), populated.files().len());
             if removed.is_ok() {
-                assert!(disk.files().is_empty());
+                assert!(fs.files().is_empty());
                 break;
             }
-            stops += 1;
-            let left = disk.files().len();
-            assert!(is_marked(&disk, dir).unwrap() || left == all || left == 0, "{:?} are taken for a replica", disk.files());
-            // The next start goes on with it.
-            mark(&disk, dir).and_then(|()| remove(&disk, dir)).unwrap();
-            assert!(disk.files().is_empty());
+            interruptions += 1;
+            let remaining = fs.files().len();
+            assert!(
+                is_tombstoned(&fs, dir).unwrap() || remaining == total || remaining == 0,
+                "{:?} would be mistaken for a replica",
+                fs.files()
+            );
+            // The next start resumes the deletion.
+            write_tombstone(&fs, dir).and_then(|()| delete_replica_dir(&fs, dir)).unwrap();
+            assert!(fs.files().is_empty());
         }
-        assert!(stops > 10);
+        assert!(interruptions > 10);
     }
 }

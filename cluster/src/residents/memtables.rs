@@ -1,81 +1,86 @@
-//! How much of a node's memory the memtables of each of its replicas may take.
+//! Division of a node's memtable budget among its replicas.
 //!
-//! Devices are spread evenly over shards, so all replicas of a node get equal shares and none waits for another's flush. A share
-//! decides where the replica leads. One that follows holds what its leader has not flushed yet (docs/rules.md#3), whatever its own share is.
+//! Devices are spread evenly over shards, so all replicas get equal shares and none waits for
+//! another's flush. The share is enforced on the leader. A follower holds everything that its
+//! leader has not flushed yet (docs/rules.md#3), regardless of its own share.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use prometheus_client::metrics::gauge::Gauge;
 
-/// Memtables of one replica may hold this many times `flush_bytes`; then flushes are behind.
-const MEMTABLES: u64 = 4;
-/// No share is smaller: its files would be little more than their footers.
-const LEAST_SHARE_BYTES: u64 = 2 << 20;
+/// Maximum memtable size per replica, as a multiple of `flush_bytes`. Beyond it, flushes are
+/// behind.
+const MAX_MEMTABLES: u64 = 4;
+/// Minimum share. With less, files would consist mostly of their footers.
+const MIN_SHARE_BYTES: u64 = 2 << 20;
 
-/// The memory for the memtables of all replicas of a node.
+/// The memtable budget of all replicas of a node.
 #[derive(Debug)]
-pub(crate) struct Memtables {
+pub(crate) struct WriteBufferManager {
     node_bytes: u64,
     flush_bytes: u64,
     replicas: AtomicU64,
-    held: Gauge,
+    used: Gauge,
 }
 
-impl Memtables {
-    /// `held` is kept at the bytes that all of them hold.
-    pub(crate) fn new(node_bytes: u64, flush_bytes: u64, held: Gauge) -> Arc<Memtables> {
-        Arc::new(Memtables { node_bytes, flush_bytes, replicas: AtomicU64::new(0), held })
+impl WriteBufferManager {
+    /// Creates the budget. The `used` gauge tracks the total size of all memtables.
+    pub(crate) fn new(node_bytes: u64, flush_bytes: u64, used: Gauge) -> Arc<WriteBufferManager> {
+        Arc::new(WriteBufferManager { node_bytes, flush_bytes, replicas: AtomicU64::new(0), used })
     }
 
-    /// The share of one more replica; those of the others are smaller while it lasts.
-    pub(crate) fn share(self: &Arc<Memtables>) -> Share {
+    /// Allocates a share for another replica. The other shares shrink until it is dropped.
+    pub(crate) fn allocate_share(self: &Arc<WriteBufferManager>) -> WriteBufferShare {
         self.replicas.fetch_add(1, Relaxed);
-        Share { of: self.clone(), held: AtomicU64::new(0) }
+        WriteBufferShare { manager: self.clone(), used: AtomicU64::new(0) }
     }
 }
 
-/// What the memtables of one replica may hold, and do. All in bytes, those that are being flushed included.
+/// The memtable limit and usage of one replica, in bytes, including memtables that are being
+/// flushed.
 #[derive(Debug)]
-pub(crate) struct Share {
-    of: Arc<Memtables>,
-    held: AtomicU64,
+pub(crate) struct WriteBufferShare {
+    manager: Arc<WriteBufferManager>,
+    used: AtomicU64,
 }
 
-impl Share {
-    /// Beyond it writes wait.
+impl WriteBufferShare {
+    /// Returns the size above which writes are stalled.
     pub(crate) fn limit(&self) -> u64 {
-        let equal = self.of.node_bytes / self.of.replicas.load(Relaxed);
-        equal.max(LEAST_SHARE_BYTES).min(MEMTABLES.saturating_mul(self.of.flush_bytes))
+        let equal = self.manager.node_bytes / self.manager.replicas.load(Relaxed);
+        equal.max(MIN_SHARE_BYTES).min(MAX_MEMTABLES.saturating_mul(self.manager.flush_bytes))
     }
 
-    /// Where a memtable is sealed: the next one has room while it is flushed.
-    pub(crate) fn seal_at(&self) -> u64 {
-        self.of.flush_bytes.min(self.limit() / 2)
+    /// Returns the size at which a memtable is sealed, leaving capacity for the next one during the
+    /// flush.
+    pub(crate) fn seal_threshold(&self) -> u64 {
+        self.manager.flush_bytes.min(self.limit() / 2)
     }
 
-    /// Beyond it a follower that cannot get its leader's files takes no more entries.
+    /// Returns the size above which a follower that cannot fetch its leader's files rejects
+    /// entries.
     pub(crate) fn limit_without_files(&self) -> u64 {
         self.limit().saturating_mul(2)
     }
 
-    /// What was noted last.
-    pub(crate) fn held(&self) -> u64 {
-        self.held.load(Relaxed)
+    /// Returns the last recorded usage.
+    pub(crate) fn used(&self) -> u64 {
+        self.used.load(Relaxed)
     }
 
-    /// Takes note of what the memtables hold now. Whether that is less than before.
-    pub(crate) fn note(&self, bytes: u64) -> bool {
-        let before = self.held.swap(bytes, Relaxed);
-        self.of.held.inc_by(bytes.cast_signed() - before.cast_signed());
+    /// Records the current usage and returns whether it has decreased.
+    pub(crate) fn record_usage(&self, bytes: u64) -> bool {
+        let before = self.used.swap(bytes, Relaxed);
+        self.manager.used.inc_by(bytes.cast_signed() - before.cast_signed());
         bytes < before
     }
 }
 
-impl Drop for Share {
+impl Drop for WriteBufferShare {
     fn drop(&mut self) {
-        self.note(0);
-        self.of.replicas.fetch_sub(1, Relaxed);
+        self.record_usage(0);
+        self.manager.replicas.fetch_sub(1, Relaxed);
     }
 }
 
@@ -86,23 +91,23 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     #[test]
-    fn shares_shrink_as_replicas_come_and_grow_as_they_leave() {
-        let memtables = Memtables::new(2_048 * MIB, 128 * MIB, Gauge::default());
-        let (first, mut others) = (memtables.share(), Vec::new());
-        for (replicas, seal_at, limit) in [(1, 128, 512), (4, 128, 512), (8, 128, 256), (64, 16, 32), (4_096, 1, 2), (2, 128, 512)] {
-            others.resize_with(replicas - 1, || memtables.share());
-            assert_eq!((first.seal_at(), first.limit()), (seal_at * MIB, limit * MIB), "{replicas} replicas");
+    fn shares_adapt_to_the_number_of_replicas() {
+        let manager = WriteBufferManager::new(2_048 * MIB, 128 * MIB, Gauge::default());
+        let (first, mut others) = (manager.allocate_share(), Vec::new());
+        for (replicas, seal_threshold, limit) in [(1, 128, 512), (4, 128, 512), (8, 128, 256), (64, 16, 32), (4_096, 1, 2), (2, 128, 512)] {
+            others.resize_with(replicas - 1, || manager.allocate_share());
+            assert_eq!((first.seal_threshold(), first.limit()), (seal_threshold * MIB, limit * MIB), "{replicas} replicas");
         }
     }
 
     #[test]
-    fn what_a_replica_held_is_not_counted_once_it_has_left() {
-        let held = Gauge::default();
-        let memtables = Memtables::new(MIB, MIB, held.clone());
-        let (stays, leaves) = (memtables.share(), memtables.share());
-        assert_eq!([stays.note(9), stays.note(5), leaves.note(7)], [false, true, false]);
-        assert_eq!(held.get(), 12);
+    fn dropping_a_share_releases_its_usage() {
+        let used = Gauge::default();
+        let manager = WriteBufferManager::new(MIB, MIB, used.clone());
+        let (stays, leaves) = (manager.allocate_share(), manager.allocate_share());
+        assert_eq!([stays.record_usage(9), stays.record_usage(5), leaves.record_usage(7)], [false, true, false]);
+        assert_eq!(used.get(), 12);
         drop(leaves);
-        assert_eq!(held.get(), 5);
+        assert_eq!(used.get(), 5);
     }
 }

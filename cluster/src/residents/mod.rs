@@ -1,10 +1,13 @@
-//! The replicas that live on this node: opened where the metadata says so, closed when they have left.
+//! The replicas on this node: opened as the metadata assigns them, and closed when they are
+//! removed.
 //!
-//! One shard that is damaged does not keep the others from being served: it is told in its status, and its part of the
-//! rows is an error, never missing in silence. A replica whose place is elsewhere is closed only once its group has let
-//! it go; then its folder goes with it, once no query reads it any more.
+//! A corrupt shard does not prevent the others from being served. Its status reports the failure,
+//! and queries for its rows fail instead of silently omitting them. A replica that is assigned
+//! elsewhere is closed only after its group has removed it, and its directory is deleted once no
+//! query reads it.
 //!
-//! `open.rs` opens one, `memtables.rs` gives it its share of memory, `departed.rs` removes what it kept.
+//! `replica_manager::open` opens a replica, `replica::write_buffer_manager` assigns its memory, and
+//! `data_dir::tombstone` deletes its data.
 
 pub(crate) mod departed;
 pub(crate) mod memtables;
@@ -21,83 +24,86 @@ use storage::Shard;
 
 use crate::group::GroupId;
 use crate::metadata::Placement;
-use crate::moves::MoveKind;
+use crate::moves::OperationKind;
 use crate::node::Cluster;
 use crate::recover::is_superseded;
 use crate::replica::Replica;
-use crate::upkeep::Upkeep;
+use crate::upkeep::ShardMaintenance;
 use crate::{Error, Result};
 
-/// Looked at so often even without news.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// Reconciliation interval when the metadata does not change.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// One shard of this node.
-pub(crate) struct Slot {
+/// The local state of one shard.
+pub(crate) struct ReplicaSlot {
     pub(crate) shard: ShardId,
-    /// `Err`: it could not be opened, and why; the node's other shards go on.
-    pub(crate) served: std::result::Result<Served, String>,
+    /// The running replica, or the reason why it failed to open. Other shards are unaffected by
+    /// such a failure.
+    pub(crate) state: std::result::Result<RunningReplica, String>,
 }
 
-/// A shard that takes part.
-pub(crate) struct Served {
+/// An open replica and its maintenance threads.
+pub(crate) struct RunningReplica {
     pub(crate) replica: Arc<Replica>,
-    pub(crate) upkeep: Upkeep,
+    pub(crate) maintenance: ShardMaintenance,
 }
 
-impl Slot {
-    /// The replica, or why it takes no part.
+impl ReplicaSlot {
+    /// Returns the replica, or the error with which it failed to open.
     pub(crate) fn replica(&self) -> Result<&Arc<Replica>> {
-        self.running().map(|served| &served.replica)
+        self.running().map(|running| &running.replica)
     }
 
-    /// Why it takes no part, if so.
-    pub(crate) fn why_stopped(&self) -> Option<String> {
-        match &self.served {
-            Ok(served) => served.replica.stopped(),
-            Err(why) => Some(why.clone()),
+    /// Returns the reason why the replica failed to open or has stopped, if any.
+    pub(crate) fn stop_reason(&self) -> Option<String> {
+        match &self.state {
+            Ok(running) => running.replica.stop_reason(),
+            Err(reason) => Some(reason.clone()),
         }
     }
 
-    /// What runs, or why nothing does.
-    pub(crate) fn running(&self) -> Result<&Served> {
-        let stopped = |why: &String| Error::Stopped { what: GroupId::Shard(self.shard).name(), why: why.clone() };
-        self.served.as_ref().map_err(stopped)
+    /// Returns the running replica, or the error with which it failed to open.
+    pub(crate) fn running(&self) -> Result<&RunningReplica> {
+        let stopped_error = |reason: &String| Error::Stopped { group: GroupId::Shard(self.shard).name(), reason: reason.clone() };
+        self.state.as_ref().map_err(stopped_error)
     }
 }
 
-/// The shards of this node.
+/// The registry of this node's replicas.
 #[derive(Default)]
-pub(crate) struct Residents {
-    /// Held while a replica is opened, from the look whether it is open already: no shard is opened twice.
-    pub(crate) opening: tokio::sync::Mutex<()>,
-    /// Those that are being closed, or whose folder is still read: nobody opens them meanwhile.
+pub(crate) struct ReplicaManager {
+    /// Held from the check whether a replica is open until it has been opened, so that no shard is
+    /// opened twice.
+    pub(crate) open_lock: tokio::sync::Mutex<()>,
+    /// Shards that are being closed or whose directory is still being read. They must not be opened
+    /// meanwhile.
     closing: Mutex<BTreeSet<ShardId>>,
-    slots: ArcSwap<BTreeMap<ShardId, Arc<Slot>>>,
+    slots: ArcSwap<BTreeMap<ShardId, Arc<ReplicaSlot>>>,
 }
 
-impl Residents {
-    /// All of them, in order.
-    pub(crate) fn all(&self) -> Vec<Arc<Slot>> {
+impl ReplicaManager {
+    /// Returns all slots in shard order.
+    pub(crate) fn all(&self) -> Vec<Arc<ReplicaSlot>> {
         self.slots.load().values().cloned().collect()
     }
 
-    /// The replicas that take part.
+    /// Returns the replicas that are open and have not stopped.
     pub(crate) fn running(&self) -> Vec<Arc<Replica>> {
         let slots = self.slots.load();
-        let served = slots.values().filter_map(|slot| slot.served.as_ref().ok());
-        served.map(|served| served.replica.clone()).filter(|replica| replica.stopped().is_none()).collect()
+        let running = slots.values().filter_map(|slot| slot.state.as_ref().ok());
+        running.map(|running| running.replica.clone()).filter(|replica| replica.stop_reason().is_none()).collect()
     }
 
-    pub(crate) fn get(&self, shard: ShardId) -> Option<Arc<Slot>> {
+    pub(crate) fn get(&self, shard: ShardId) -> Option<Arc<ReplicaSlot>> {
         self.slots.load().get(&shard).cloned()
     }
 
-    /// The shard's slot; an error where it is not here.
-    pub(crate) fn served(&self, shard: ShardId) -> Result<Arc<Slot>> {
-        self.get(shard).ok_or(Error::NotHere { shard, leader: None })
+    /// Returns the shard's slot, or an error if this node has no replica of it.
+    pub(crate) fn require(&self, shard: ShardId) -> Result<Arc<ReplicaSlot>> {
+        self.get(shard).ok_or(Error::NotLeader { shard, leader: None })
     }
 
-    pub(crate) fn insert(&self, slot: Slot) {
+    pub(crate) fn insert(&self, slot: ReplicaSlot) {
         let slot = Arc::new(slot);
         self.slots.rcu(|slots| {
             let mut slots = BTreeMap::clone(slots);
@@ -115,170 +121,179 @@ impl Residents {
     }
 }
 
-/// Opens and closes replicas as the metadata says, until the node is gone.
-pub(crate) async fn keep(cluster: Weak<Cluster>) {
-    let Some(mut news) = cluster.upgrade().map(|cluster| cluster.metadata.news()) else { return };
+/// Opens and closes replicas according to the metadata, until the node is dropped.
+pub(crate) async fn run_replica_controller(cluster: Weak<Cluster>) {
+    let Some(mut changes) = cluster.upgrade().map(|cluster| cluster.metadata.subscribe()) else { return };
     loop {
         {
             let Some(cluster) = cluster.upgrade() else { return };
-            cluster.open_placed().await;
-            cluster.close_departed().await;
+            cluster.open_assigned_replicas().await;
+            cluster.close_removed_replicas().await;
         }
-        // Its own sender is gone only with the node.
-        let _ = tokio::time::timeout(LOOK_EVERY, news.changed()).await;
+        // The sender is only dropped together with the node.
+        let _ = tokio::time::timeout(POLL_INTERVAL, changes.changed()).await;
     }
 }
 
-/// Removes what a replica kept that has left, once no query reads it any more (docs/rules.md#9). A shard that is to be here again
-/// does not wait for them.
-async fn remove_unread(node: &Weak<Cluster>, shard: ShardId, store: Option<Arc<Shard>>) {
+/// Deletes the data of a removed replica once no query reads it (docs/rules.md#9). Does not wait
+/// for queries if the shard has been assigned to this node again.
+async fn delete_when_unused(node: &Weak<Cluster>, shard: ShardId, store: Option<Arc<Shard>>) {
     while let Some(cluster) = node.upgrade() {
-        let placed = cluster.metadata.state().placements.get(&shard).cloned().unwrap_or_default();
-        if placed.replicas.contains(&cluster.node_id()) || store.as_ref().is_none_or(|store| !store.is_in_use()) {
-            let shared = cluster.shared.clone();
-            let removed = tokio::task::spawn_blocking(move || shared.remove_departed(&shared.shard_dir(shard))).await;
+        let placement = cluster.metadata.state().placements.get(&shard).cloned().unwrap_or_default();
+        if placement.replicas.contains(&cluster.node_id()) || store.as_ref().is_none_or(|store| !store.is_in_use()) {
+            let context = cluster.context.clone();
+            let removed = tokio::task::spawn_blocking(move || context.remove_tombstoned(&context.shard_dir(shard))).await;
             if let Ok(Err(error)) = removed {
-                tracing::warn!(%shard, %error, "what it kept could not be removed");
+                tracing::warn!(%shard, %error, "failed to delete data of removed replica");
             }
             return;
         }
         drop(cluster);
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 impl Cluster {
-    /// Opens what should be here and is not, all at once.
-    pub(crate) async fn open_placed(&self) {
-        let _one_at_a_time = self.residents.opening.lock().await;
+    /// Concurrently opens all replicas that should be on this node and are not open.
+    pub(crate) async fn open_assigned_replicas(&self) {
+        let _open_guard = self.replica_manager.open_lock.lock().await;
         let state = self.metadata.state().clone();
         let me = self.node_id();
-        let is_closed = |shard: ShardId| self.residents.get(shard).is_none() && !self.residents.closing.lock().contains(&shard);
-        // One that is split off has no place yet; it was founded before this node stopped.
-        let split_off =
-            state.splits.values().map(|going| going.child).filter(|shard| is_closed(*shard) && self.shared.has_replica_of(*shard));
+        let is_closed = |shard: ShardId| self.replica_manager.get(shard).is_none() && !self.replica_manager.closing.lock().contains(&shard);
+        // The child of a running split has no placement yet, but may have been created before this
+        // node stopped.
+        let split_children =
+            state.splits.values().map(|pending| pending.child).filter(|shard| is_closed(*shard) && self.context.has_replica_of(*shard));
         let missing: Vec<(ShardId, Placement)> = (state.placements.iter())
             .filter(|(shard, _)| is_closed(**shard))
-            // One that has its place elsewhere is a member until its group has let it go, after a restart too.
-            .filter(|(shard, placement)| placement.replicas.contains(&me) || self.shared.has_replica_of(**shard))
+            // A replica that is assigned elsewhere remains a member until its group removes it,
+            // even across a restart.
+            .filter(|(shard, placement)| placement.replicas.contains(&me) || self.context.has_replica_of(**shard))
             .filter(|(shard, placement)| match placement.split_from {
-                Some(from) => self.shared.has_replica_of(**shard) || self.may_open_empty(from, &state),
+                Some(from) => self.context.has_replica_of(**shard) || self.can_open_child_empty(from, &state),
                 None => true,
             })
             .map(|(shard, placement)| (*shard, placement.clone()))
-            .chain(split_off.map(|shard| (shard, Placement::default())))
+            .chain(split_children.map(|shard| (shard, Placement::default())))
             .collect();
         if self.peers.is_none() && !state.catalog.databases.is_empty() {
-            self.shared.expect(missing.iter().map(|(shard, _)| *shard));
+            self.context.assume_shards_known(missing.iter().map(|(shard, _)| *shard));
         }
         let opening = missing.into_iter().map(|(shard, placement)| {
-            let (shared, metadata) = (self.shared.clone(), self.metadata.clone());
-            let opening = self.spawn(async move { shared.open_shard(shard, placement, metadata).await });
+            let (context, metadata) = (self.context.clone(), self.metadata.clone());
+            let opening = self.spawn(async move { context.open_shard(shard, placement, metadata).await });
             async move { (shard, opening.await) }
         });
         for (shard, opened) in futures::future::join_all(opening).await {
-            let served = match opened.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic())) {
-                Ok(served) => Ok(served),
-                Err(error) if error.kind() == ErrorKind::Broken => {
-                    tracing::error!(%shard, %error, "a shard could not be opened; the others go on");
+            let state = match opened.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic())) {
+                Ok(running) => Ok(running),
+                Err(error) if error.kind() == ErrorKind::Internal => {
+                    tracing::error!(%shard, %error, "failed to open shard; other shards keep running");
                     Err(error.to_string())
                 }
                 Err(error) => {
-                    tracing::warn!(%shard, %error, "a shard could not be opened yet; it is tried again");
+                    tracing::warn!(%shard, %error, "failed to open shard; will retry");
                     continue;
                 }
             };
-            self.residents.insert(Slot { shard, served });
+            self.replica_manager.insert(ReplicaSlot { shard, state });
         }
     }
 
-    /// Removes what replicas kept that were let go before this node stopped, where a crash cut that off.
-    pub(crate) fn remove_departed(&self) {
-        let (disk, dir) = (&self.shared.options.disk, self.shared.options.data_dir.join("shards"));
-        for dir in disk.list(&dir).unwrap_or_default() {
-            if departed::is_marked(&**disk, &dir).unwrap_or(false)
-                && let Err(error) = self.shared.remove_departed(&dir)
+    /// Deletes tombstoned replica directories whose deletion was interrupted by a crash.
+    pub(crate) fn delete_tombstoned_replicas(&self) {
+        let (fs, dir) = (&self.context.options.fs, self.context.options.data_dir.join("shards"));
+        for dir in fs.list(&dir).unwrap_or_default() {
+            if departed::is_tombstoned(&**fs, &dir).unwrap_or(false)
+                && let Err(error) = self.context.remove_tombstoned(&dir)
             {
-                tracing::warn!(dir = %dir.display(), %error, "what a replica kept that has left could not be removed");
+                tracing::warn!(dir = %dir.display(), %error, "failed to delete data of removed replica");
             }
         }
     }
 
-    /// Closes replicas whose group has let them go, and removes what they kept.
-    async fn close_departed(self: &Arc<Self>) {
-        for slot in self.residents.all() {
-            // A part that was split off begins with what is here, on this node at least. One that could not be opened founds nothing.
-            let split_off = slot.served.as_ref().ok().and_then(|served| served.replica.store().split_off());
-            if split_off.is_some_and(|split| self.residents.get(split.child).is_none()) || !self.has_moved(&slot).await {
+    /// Closes the replicas that their groups have removed, and deletes their data.
+    async fn close_removed_replicas(self: &Arc<Self>) {
+        for slot in self.replica_manager.all() {
+            // The local child of a split is created from this replica's data, so wait for it. A
+            // replica that failed to open creates no child.
+            let split_off = slot.state.as_ref().ok().and_then(|running| running.replica.store().pending_split());
+            if split_off.is_some_and(|split| self.replica_manager.get(split.child).is_none()) || !self.is_replica_removed(&slot).await {
                 continue;
             }
-            tracing::info!(shard = %slot.shard, "this shard has left the node");
-            self.residents.closing.lock().insert(slot.shard);
-            self.residents.remove(slot.shard);
-            // Compactions may take long to end; other shards come and go meanwhile.
+            tracing::info!(shard = %slot.shard, "replica removed from this node");
+            self.replica_manager.closing.lock().insert(slot.shard);
+            self.replica_manager.remove(slot.shard);
+            // Stopping a compaction may take long, and must not delay the reconciliation of other
+            // shards.
             let cluster = self.clone();
             self.spawn(async move {
                 let shard = slot.shard;
-                let has_left = cluster.close(&slot).await;
-                let store = slot.served.as_ref().ok().map(|served| served.replica.store().clone());
+                let is_tombstoned = cluster.close_replica(&slot).await;
+                let store = slot.state.as_ref().ok().map(|running| running.replica.store().clone());
                 drop(slot);
-                // Queries may take long to end, and the node is not kept for them.
+                // Queries may run for long, so do not keep the node alive while waiting for them.
                 let node = Arc::downgrade(&cluster);
                 drop(cluster);
-                if has_left {
-                    remove_unread(&node, shard, store).await;
+                if is_tombstoned {
+                    delete_when_unused(&node, shard, store).await;
                 }
                 if let Some(cluster) = node.upgrade() {
-                    cluster.residents.closing.lock().remove(&shard);
+                    cluster.replica_manager.closing.lock().remove(&shard);
                 }
             });
         }
     }
 
-    /// Ends a replica, if it was open, and notes that what it kept is nobody's any more; `false`: it may still be somebody's.
-    async fn close(&self, slot: &Slot) -> bool {
+    /// Stops a replica, if it was open, and tombstones its directory. Returns `false` if the data
+    /// may still be needed or could not be tombstoned.
+    async fn close_replica(&self, slot: &ReplicaSlot) -> bool {
         let shard = slot.shard;
-        if let Some(switchboard) = &self.shared.switchboard {
-            switchboard.disconnect_group(GroupId::Shard(shard));
+        if let Some(handlers) = &self.context.peer_handlers {
+            handlers.unregister_group(GroupId::Shard(shard));
         }
-        if let Ok(served) = &slot.served {
-            // The group first: what waits for it learns that its outcome is unknown, and asks whoever leads now.
-            served.replica.shut_down().await;
-            let upkeep = served.upkeep.clone();
-            let _ = tokio::task::spawn_blocking(move || Upkeep::stop(&[upkeep])).await;
+        if let Ok(running) = &slot.state {
+            // Stop Raft first, so that pending requests fail with an unknown outcome and retry on
+            // the current leader.
+            running.replica.shut_down().await;
+            let maintenance = running.maintenance.clone();
+            let _ = tokio::task::spawn_blocking(move || ShardMaintenance::stop(&[maintenance])).await;
         }
-        // It acknowledges nothing any more. If it was taken in again just before that, others may count on what it has: then it
-        // is opened again.
-        if self.refresh().await.is_err() || !self.has_moved(slot).await {
-            tracing::info!(%shard, "this shard may have come back to the node meanwhile: what it kept stays");
+        // The replica acknowledges nothing from here on. If it was re-added just before, its group
+        // may rely on its data, and it is reopened.
+        if self.refresh().await.is_err() || !self.is_replica_removed(slot).await {
+            tracing::info!(%shard, "replica may have been re-added; retaining its data");
             return false;
         }
-        let shared = self.shared.clone();
-        let marked = tokio::task::spawn_blocking(move || shared.mark_departed(shard)).await;
-        if let Ok(Err(error)) = &marked {
-            tracing::warn!(%shard, %error, "what it kept could not be given up");
+        let context = self.context.clone();
+        let tombstoned = tokio::task::spawn_blocking(move || context.mark_tombstoned(shard)).await;
+        if let Ok(Err(error)) = &tombstoned {
+            tracing::warn!(%shard, %error, "failed to tombstone replica directory");
         }
-        matches!(marked, Ok(Ok(())))
+        matches!(tombstoned, Ok(Ok(())))
     }
 
-    /// Whether the shard has its place elsewhere, and those who have it now say that this node is no member, for good. Its own
-    /// log may not have heard of it. The same where the shard is on its way here, and has been recovered without what this replica has.
-    async fn has_moved(&self, slot: &Slot) -> bool {
+    /// Returns whether the shard is assigned elsewhere and its leader confirms, with a committed
+    /// membership, that this node is not a member. The local log may not contain that change.
+    ///
+    /// Also returns `true` if the shard is moving to this node but has been recovered without this
+    /// replica's data.
+    async fn is_replica_removed(&self, slot: &ReplicaSlot) -> bool {
         let (shard, state) = (slot.shard, self.metadata.state().clone());
         let me = self.node_id();
         let Some(placement) = state.placements.get(&shard) else { return false };
-        let is_placed = placement.replicas.contains(&me);
-        let last = slot.served.as_ref().ok().and_then(|served| served.replica.log().last()).map(|last| last.leader_id.term);
-        if is_placed && (last.is_none() || state.moves.running(MoveKind::Move, shard).is_none()) {
+        let is_assigned = placement.replicas.contains(&me);
+        let last_term = slot.state.as_ref().ok().and_then(|running| running.replica.log().last()).map(|last_term| last_term.leader_id.term);
+        if is_assigned && (last_term.is_none() || state.operations.running(OperationKind::Move, shard).is_none()) {
             return false;
         }
-        let term = self.takes_part(shard).map(|replica| replica.term());
+        let term = self.running_replica(shard).map(|replica| replica.term());
         for &node in &placement.replicas {
-            let Some(leading) = self.leading_at(shard, node).await else { continue };
-            // One that was cut off leads an older term and has not heard who its members are.
-            if leading.leader == Some(node) && Some(leading.term) >= term {
-                let is_stranger = !leading.voters.is_empty() && !leading.voters.contains(&me) && !leading.members.contains(&me);
-                return is_stranger && (!is_placed || last.is_some_and(|last| is_superseded(last, leading.term.0)));
+            let Some(status) = self.probe_replica_status(shard, node).await else { continue };
+            // A partitioned leader has an older term and an outdated membership.
+            if status.leader == Some(node) && Some(status.term) >= term {
+                let is_excluded = !status.voters.is_empty() && !status.voters.contains(&me) && !status.members.contains(&me);
+                return is_excluded && (!is_assigned || last_term.is_some_and(|last| is_superseded(last, status.term.0)));
             }
         }
         false

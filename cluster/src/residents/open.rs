@@ -1,4 +1,5 @@
-//! How a node opens its replica of a shard: what is on the disk of it, or a new one, and its part in the shard's group.
+//! Opening the local replica of a shard: loading or creating its directory and starting its Raft
+//! member.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,172 +7,186 @@ use std::time::Duration;
 use model::{LogIndex, ReplicaId, ShardId};
 use storage::{Shard, ShardOptions};
 
-use super::{Served, departed};
+use super::{RunningReplica, departed};
 use crate::Result;
-use crate::directory::blocking::blocking;
-use crate::directory::identity::take_replica;
-use crate::group::leadership::Leadership;
+use crate::directory::blocking::run_blocking;
+use crate::directory::identity::load_or_create_replica_id;
+use crate::group::leadership::LeadershipChecker;
 use crate::group::network::GroupNetwork;
-use crate::group::{self, Founding, GroupId, GroupKind};
+use crate::group::{self, BootstrapMode, GroupId, GroupKind};
 use crate::health::GroupHealth;
-use crate::log_store::{LogStore, ToldOfFailures};
-use crate::metadata::{Metadata, Placement};
+use crate::log_store::{HealthHandles, LogStore};
+use crate::metadata::{MetadataClient, Placement};
 use crate::peer::switchboard::GroupHandle;
 use crate::replica::{Replica, ReplicaParts};
-use crate::start::{Shared, is_empty, make_dir};
-use crate::state_machine::{Progress, ShardMachine};
-use crate::upkeep::Upkeep;
+use crate::start::{NodeContext, create_dir_durably, is_dir_empty};
+use crate::state_machine::{ApplyProgress, ShardStateMachine};
+use crate::upkeep::ShardMaintenance;
 
-/// First and largest segment of a shard's log.
+/// Sizes of the first and the largest segment of a shard's log.
 const SHARD_SEGMENT_BYTES: (u64, u64) = (4 << 20, 64 << 20);
-/// No segment is longer than this part of what a flush lets go of: the one that is written stays whole.
+/// A segment is at most this fraction of `flush_bytes`, because the active segment cannot be purged
+/// after a flush.
 const SEGMENTS_PER_FLUSH: u64 = 2;
-/// Bytes of the entries that a group begins with, at most.
-const FOUNDING_BYTES: usize = 64 << 10;
-/// A founder that is not the first waits so long for the first to found a shard's group before it does so itself.
-const FOUND_ANYWAY: Duration = Duration::from_secs(3);
+/// Upper bound on the size of a group's bootstrap entries.
+const BOOTSTRAP_BYTES: usize = 64 << 10;
+/// Time for which the other initial voters wait for the first one to bootstrap the group before
+/// they do so themselves.
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(3);
 
-impl Shared {
-    /// Whether this node has a replica of a shard on its disk that was not let go.
+impl NodeContext {
+    /// Returns whether this node has a replica of the shard on disk that is not tombstoned.
     pub(crate) fn has_replica_of(&self, shard: ShardId) -> bool {
-        let (disk, dir) = (&self.options.disk, self.shard_dir(shard));
-        disk.list(&dir).is_ok_and(|names| names.contains(&dir.join("replica")))
-            && departed::is_marked(&**disk, &dir).is_ok_and(|marked| !marked)
+        let (fs, dir) = (&self.options.fs, self.shard_dir(shard));
+        fs.list(&dir).is_ok_and(|names| names.contains(&dir.join("replica")))
+            && departed::is_tombstoned(&**fs, &dir).is_ok_and(|is_tombstoned| !is_tombstoned)
     }
 
-    /// Whether the shard's replica was opened here before and its folder has gone since, without having left.
-    pub(crate) fn is_gone(&self, shard: ShardId) -> Result<bool> {
+    /// Returns whether a replica of the shard was opened here before and its directory has since
+    /// disappeared without the replica being removed.
+    pub(crate) fn is_dir_missing(&self, shard: ShardId) -> Result<bool> {
         let dir = self.shard_dir(shard);
-        let unreadable = |e| storage::Error::io("list", dir.clone(), e);
-        let names = self.options.disk.list(&dir).map_err(unreadable)?;
-        if departed::is_marked(&*self.options.disk, &dir).map_err(unreadable)? {
-            // It was about to leave.
-            self.known.forget(shard)?;
+        let list_error = |e| storage::Error::io("list", dir.clone(), e);
+        let names = self.options.fs.list(&dir).map_err(list_error)?;
+        if departed::is_tombstoned(&*self.options.fs, &dir).map_err(list_error)? {
+            // The replica was being removed.
+            self.known_replicas.remove(shard)?;
         }
-        Ok(self.known.get(shard).is_some() && !names.contains(&dir.join("replica")))
+        Ok(self.known_replicas.get(shard).is_some() && !names.contains(&dir.join("replica")))
     }
 
-    pub(crate) async fn open_shard(self: Arc<Shared>, shard: ShardId, placement: Placement, metadata: Arc<Metadata>) -> Result<Served> {
+    pub(crate) async fn open_shard(
+        self: Arc<NodeContext>,
+        shard: ShardId,
+        placement: Placement,
+        metadata: Arc<MetadataClient>,
+    ) -> Result<RunningReplica> {
         let group = GroupId::Shard(shard);
         let name = group.name();
-        let node = self.me.id;
-        let is_founder = placement.founders.contains(&node);
-        let is_gone = self.is_gone(shard)?;
-        if is_gone && self.options.peers.is_none() {
-            let what = "the folder of this shard is gone, and it was here: put it back; its rows are in no other place".to_owned();
-            return Err(storage::Error::Corrupt { path: self.shard_dir(shard), at: 0, what }.into());
+        let node = self.local_node.id;
+        let is_initial_voter = placement.initial_voters.contains(&node);
+        let is_dir_missing = self.is_dir_missing(shard)?;
+        if is_dir_missing && self.options.peers.is_none() {
+            let message = "shard directory is missing: restore it, since there is no other copy of its rows".to_owned();
+            return Err(storage::Error::Corrupt { path: self.shard_dir(shard), offset: 0, reason: message }.into());
         }
-        if is_gone {
-            tracing::error!(%shard, dir = %self.shard_dir(shard).display(), "the folder of a replica is gone: a new one begins with nothing");
+        if is_dir_missing {
+            tracing::error!(%shard, dir = %self.shard_dir(shard).display(), "replica directory is missing; creating a new, empty replica");
         }
-        let is_founded = is_gone
+        let is_bootstrapped = is_dir_missing
             || placement.has_moved
             || placement.split_from.is_some()
-            // A state from before moves were noted tells by its places.
-            || !placement.replicas.iter().all(|replica| placement.founders.contains(replica));
-        let new = match is_founder && !is_gone {
-            true => self.founding_replica(group, node),
-            false => ReplicaId(self.chance.lock().number()),
+            // Metadata that predates `has_moved` reveals a move only through the placement.
+            || !placement.replicas.iter().all(|replica| placement.initial_voters.contains(replica));
+        let new_id = match is_initial_voter && !is_dir_missing {
+            true => self.initial_replica_id(group, node),
+            false => ReplicaId(self.id_generator.lock().next_id()),
         };
         let health = Arc::new(GroupHealth::default());
-        let (shared, group_health) = (self.clone(), health.clone());
-        let (log, store, replica) = blocking(move || shared.open_dir(shard, new, group_health)).await?;
-        let progress = Arc::new(Progress::new(self.memtables.share(), self.metrics.applied_rows.clone()));
-        let machine = ShardMachine::open(name.clone(), store.clone(), progress.clone(), health.clone())?;
-        let log_of_group = log.log();
+        let (context, group_health) = (self.clone(), health.clone());
+        let (log, store, replica) = run_blocking(move || context.open_dir(shard, new_id, group_health)).await?;
+        let progress = Arc::new(ApplyProgress::new(self.write_buffer_manager.allocate_share(), self.metrics.applied_rows.clone()));
+        let state_machine = ShardStateMachine::open(name.clone(), store.clone(), progress.clone(), health.clone())?;
+        let raft_log = log.log();
         let state = metadata.state().clone();
-        let known = placement.founders.iter().filter_map(|id| state.nodes.get(id).cloned());
-        let founders = self.founders(group, known);
-        // One that came in the place of a lost one founds nothing, now and after each start.
-        let is_founder = is_founder && replica == self.founding_replica(group, node);
-        let is_founded = is_founded || !is_founder;
-        let founding = match placement.founders.first() == Some(&node) && !is_founded {
-            true => Founding::With(founders.clone()),
-            false => Founding::Wait,
+        let voter_nodes = placement.initial_voters.iter().filter_map(|id| state.nodes.get(id).cloned());
+        let initial_voters = self.initial_members(group, voter_nodes);
+        // A replica that replaces a lost one never bootstraps the group, even after a restart.
+        let is_initial_voter = is_initial_voter && replica == self.initial_replica_id(group, node);
+        let is_bootstrapped = is_bootstrapped || !is_initial_voter;
+        let bootstrap = match placement.initial_voters.first() == Some(&node) && !is_bootstrapped {
+            true => BootstrapMode::Initialize(initial_voters.clone()),
+            false => BootstrapMode::Join,
         };
-        if matches!(founding, Founding::With(_)) && log_of_group.last().is_none() {
-            // A full disk is a reason to open it later; for openraft it would be the end of the group.
-            log_of_group.reserve(FOUNDING_BYTES)?;
+        if matches!(bootstrap, BootstrapMode::Initialize(_)) && raft_log.last().is_none() {
+            // On a full disk, fail here and retry later. Inside openraft the error would be fatal
+            // for the group.
+            raft_log.reserve(BOOTSTRAP_BYTES)?;
         }
-        let network = GroupNetwork { group, peers: self.peers().cloned(), own: Arc::default() };
-        let raft = group::start(&name, node.0, founding, log, machine, network).await?;
-        if log_of_group.sole_voter() && store.stats().applied >= log_of_group.last().map(|last| LogIndex(last.index)) {
-            // What a merge has left that was killed may be the room that writes need.
-            store.note_replayed();
+        let network = GroupNetwork { group, peers: self.peers().cloned(), local: Arc::default() };
+        let raft = group::start(&name, node.0, bootstrap, log, state_machine, network).await?;
+        if raft_log.is_sole_voter() && store.stats().applied >= raft_log.last().map(|last| LogIndex(last.index)) {
+            // Files left by an interrupted compaction may occupy space that writes need.
+            store.mark_replayed();
         }
-        if let Some(switchboard) = &self.switchboard {
-            switchboard.connect_group(group, GroupHandle::Shard(raft.clone()), log_of_group.clone());
+        if let Some(handlers) = &self.peer_handlers {
+            handlers.register_group(group, GroupHandle::Shard(raft.clone()), raft_log.clone());
         }
-        if is_founder && !is_founded {
-            self.runtime.spawn(group::found_anyway(raft.clone(), log_of_group.clone(), founders, FOUND_ANYWAY));
+        if is_initial_voter && !is_bootstrapped {
+            self.runtime.spawn(group::bootstrap_after_timeout(raft.clone(), raft_log.clone(), initial_voters, BOOTSTRAP_TIMEOUT));
         }
         let replica = Replica::new(ReplicaParts {
             shard,
             name,
             store,
             raft,
-            log: log_of_group,
-            leadership: Leadership::new(group, self.peers().cloned()),
+            log: raft_log,
+            leadership: LeadershipChecker::new(group, self.peers().cloned()),
             progress: progress.clone(),
             health,
             node_health: self.health.clone(),
-            room: self.room.clone(),
+            disk_space: self.disk_space.clone(),
             runtime: self.runtime.clone(),
             metrics: self.metrics.clone(),
             clock: self.options.clock.clone(),
             max_waiting_bytes: self.options.max_waiting_bytes,
         });
-        let upkeep =
-            Upkeep::start(replica.clone(), metadata, self.runtime.clone(), self.peers().cloned(), self.permits.clone(), &self.options);
-        progress.upkeep.set(upkeep.flush_asks()).expect("set once");
-        Ok(Served { replica, upkeep })
+        let maintenance = ShardMaintenance::start(
+            replica.clone(),
+            metadata,
+            self.runtime.clone(),
+            self.peers().cloned(),
+            self.job_limiter.clone(),
+            &self.options,
+        );
+        progress.maintenance.set(maintenance.flush_sender()).expect("the maintenance sender is set only once");
+        Ok(RunningReplica { replica, maintenance })
     }
 
-    /// Opens what this node has on disk of a shard, or begins it as the replica `new`; refuses a folder that lacks what was
-    /// acknowledged.
-    fn open_dir(&self, shard: ShardId, new: ReplicaId, health: Arc<GroupHealth>) -> Result<(LogStore, Arc<Shard>, ReplicaId)> {
+    /// Opens the shard's directory, or creates it for the replica `new_id`. Fails if acknowledged
+    /// data is missing from it.
+    fn open_dir(&self, shard: ShardId, new_id: ReplicaId, health: Arc<GroupHealth>) -> Result<(LogStore, Arc<Shard>, ReplicaId)> {
         let group = GroupId::Shard(shard);
         let (options, dir) = (&self.options, self.shard_dir(shard));
-        if departed::is_marked(&*options.disk, &dir).map_err(|e| storage::Error::io("list", dir.clone(), e))? {
-            departed::remove(&*options.disk, &dir).map_err(|e| storage::Error::io("remove", dir.clone(), e))?;
+        if departed::is_tombstoned(&*options.fs, &dir).map_err(|e| storage::Error::io("list", dir.clone(), e))? {
+            departed::delete_replica_dir(&*options.fs, &dir).map_err(|e| storage::Error::io("remove", dir.clone(), e))?;
         }
-        make_dir(&*options.disk, &dir, &options.data_dir)?;
-        let replica = take_replica(&*options.disk, &dir, shard, new)?;
-        if self.known.is(shard, replica) && is_empty(&*options.disk, &dir.join("wal"))? {
-            let what = format!(
-                "the log of this shard is gone, and with it rows that were acknowledged: put it back; where other nodes have \
-                 replicas, remove {} and this one begins anew from theirs",
+        create_dir_durably(&*options.fs, &dir, &options.data_dir)?;
+        let replica = load_or_create_replica_id(&*options.fs, &dir, shard, new_id)?;
+        if self.known_replicas.contains(shard, replica) && is_dir_empty(&*options.fs, &dir.join("wal"))? {
+            let message = format!(
+                "shard log is missing, and acknowledged rows with it: restore it, or, if other nodes have replicas, delete {} to rebuild this replica from them",
                 dir.display()
             );
-            return Err(storage::Error::Corrupt { path: dir.join("wal"), at: 0, what }.into());
+            return Err(storage::Error::Corrupt { path: dir.join("wal"), offset: 0, reason: message }.into());
         }
-        let (first, most) = SHARD_SEGMENT_BYTES;
-        let longest = (options.flush_bytes as u64 / SEGMENTS_PER_FLUSH).clamp(first, most);
-        let wal = self.wal(dir.join("wal"), (first, longest.next_multiple_of(storage::disk::BLOCK_BYTES as u64)));
+        let (first, max) = SHARD_SEGMENT_BYTES;
+        let segment_bytes = (options.flush_bytes as u64 / SEGMENTS_PER_FLUSH).clamp(first, max);
+        let wal = self.wal_options(dir.join("wal"), (first, segment_bytes.next_multiple_of(storage::disk::BLOCK_BYTES as u64)));
         let store = Shard::open(ShardOptions {
-            disk: options.disk.clone(),
+            fs: options.fs.clone(),
             dir: dir.join("data"),
             shard,
             replica,
-            last_rows_bytes: options.last_rows_bytes,
-            merge_room: self.merge_room.clone(),
+            last_cache_bytes: options.last_cache_bytes,
+            compaction_budget: self.compaction_budget.clone(),
         })?;
-        let told = ToldOfFailures { group: health, node: self.health.clone() };
-        let log = LogStore::open(GroupKind::Shard, &group.name(), wal, (self.me.id.0, replica), told)?;
+        let health_handles = HealthHandles { group: health, node: self.health.clone() };
+        let log = LogStore::open(GroupKind::Shard, &group.name(), wal, (self.local_node.id.0, replica), health_handles)?;
         if let Some(last) = log.log().last() {
-            store.log_ends(LogIndex(last.index));
+            store.set_recovered_log_end(LogIndex(last.index));
         }
         let flushed = store.flushed().0.map(|(_, index)| index.0);
-        if let Some(purged) = log.log().purged()
+        if let Some(purged) = log.log().purged_index()
             && flushed.is_none_or(|flushed| flushed < purged)
         {
-            let what = format!(
-                "the manifest names files up to entry {}, and the log begins after entry {purged}: rows between are nowhere here",
+            let message = format!(
+                "gap between manifest and log: the files cover entries up to {}, but the log starts after entry {purged}; the rows in between are missing from this node",
                 flushed.map_or_else(|| "none".to_owned(), |flushed| flushed.to_string())
             );
-            return Err(storage::Error::Corrupt { path: dir.join("data"), at: 0, what }.into());
+            return Err(storage::Error::Corrupt { path: dir.join("data"), offset: 0, reason: message }.into());
         }
-        self.known.note(shard, replica)?;
+        self.known_replicas.insert(shard, replica)?;
         Ok((log, Arc::new(store), replica))
     }
 }

@@ -1,21 +1,29 @@
-//! How nodes find each other, and how a cluster comes into being (docs/rules.md#13).
+//! Node discovery and cluster bootstrap (docs/rules.md#13).
 //!
-//! A node that is told to join asks the addresses it was given who they are; a name with several stands for all of them,
-//! and is resolved again each time. If one belongs to a cluster, the node asks to be taken in and belongs to it from then
-//! on. A node that is told to join never founds a cluster by itself: only when `--bootstrap-expect N` storage nodes have
-//! found each other does the one with the smallest number found one with them: it keeps its decision on disk and asks the
-//! others to promise themselves; each keeps its promise on disk and gives it to one founder at a time. Who sees that one of
-//! the storage nodes has a cluster, or is promised to one, founds none beside it and waits to be taken in. With all promises
-//! the cluster begins, which is never taken back. A founder that was killed in between takes up the same founding again;
-//! one that is refused because another was quicker, or that does not reach all of them for a minute, gives the promises
-//! back. Who did not hear of that sees it when the founder next says who it is.
+//! A node started with `--join` sends a hello to each given address. A name that resolves to
+//! several addresses stands for all of them and is resolved again in every round. If a peer belongs
+//! to a cluster, the node joins that cluster permanently.
+//!
+//! Such a node never bootstraps a cluster on its own. Once `--bootstrap-expect N` storage nodes
+//! have discovered each other, the one with the smallest id coordinates the bootstrap:
+//!
+//! 1. The coordinator persists its decision and requests a promise from each of the other initial
+//!    voters.
+//! 2. Each node persists its promise, and gives it to only one coordinator at a time.
+//! 3. With all promises collected, the coordinator commits the bootstrap. This is irreversible.
+//!
+//! A node that sees a storage node which belongs or is promised to a cluster does not bootstrap
+//! another one, but waits to join. A coordinator that is killed resumes the same bootstrap after
+//! its restart. It aborts and releases the promises if another coordinator was first, or if it
+//! cannot reach all nodes within a minute. A node that misses the release detects it from the
+//! coordinator's next hello response.
 //!
 //! ```text
-//! POST /peer/v1/hello   Hello  -> HelloAnswer    who are you?
-//! POST /peer/v1/found   Promise -> {}            be of my cluster, once it begins
-//! POST /peer/v1/begin   Promise -> {}            it has begun
-//! POST /peer/v1/release Promise -> {}            it never will
-//! POST /peer/v1/join   NodeInfo -> Taken         take me into yours
+//! POST /peer/v1/hello    HelloRequest     -> HelloResponse   exchange identities
+//! POST /peer/v1/found    BootstrapPromise -> {}              request a promise
+//! POST /peer/v1/begin    BootstrapPromise -> {}              commit the bootstrap
+//! POST /peer/v1/release  BootstrapPromise -> {}              abort the bootstrap
+//! POST /peer/v1/join     NodeInfo         -> JoinResponse    join an existing cluster
 //! ```
 
 use std::collections::BTreeSet;
@@ -29,491 +37,531 @@ use futures::future::{BoxFuture, join_all};
 use model::NodeId;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use storage::disk::Disk;
+use storage::disk::FileSystem;
 
 use crate::directory::identity::Identity;
-use crate::metadata::Shown;
+use crate::metadata::MetadataSnapshot;
 use crate::nodes::NodeInfo;
-use crate::peer::failure::with_way_out;
-use crate::peer::{Lane, Peers};
+use crate::peer::failure::describe_with_hint;
+use crate::peer::{ConnectionClass, PeerClient};
 use crate::{Error, Result};
 
-/// Between two rounds of questions.
-const ASK_AGAIN: Duration = Duration::from_millis(100);
-/// After so many rounds without a cluster, what is missing is said in the log; then at twice as many, and so on.
-const TELL_AFTER: u32 = 50;
-/// A founder waits so long for the others' promises before it gives its founding up.
+/// Delay between discovery rounds.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Number of unsuccessful rounds before the first warning. The count doubles after each warning.
+const WARN_AFTER_ROUNDS: u32 = 50;
+/// Time that the coordinator waits for all promises before it aborts the bootstrap.
 const PROMISES_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long one question may take.
-const ASK_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout of one discovery request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Hello {
+pub(crate) struct HelloRequest {
     pub(crate) node: NodeInfo,
     pub(crate) cluster: Option<u128>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct HelloAnswer {
+pub(crate) struct HelloResponse {
     pub(crate) node: NodeInfo,
-    /// The cluster that it belongs or is promised to.
+    /// The cluster that the responder belongs or is promised to.
     pub(crate) cluster: Option<u128>,
-    /// Whether that cluster has begun, as far as it knows.
-    pub(crate) begun: bool,
-    /// Whether it has come into being: whether others can be taken in.
-    pub(crate) founded: bool,
-    /// The nodes that it knows, itself included.
+    /// Whether the bootstrap of that cluster is committed, as far as the responder knows.
+    pub(crate) bootstrap_committed: bool,
+    /// Whether the cluster's metadata is initialized, so that other nodes can join.
+    pub(crate) initialized: bool,
+    /// The nodes known to the responder, including itself.
     pub(crate) nodes: Vec<NodeInfo>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Promise {
+pub(crate) struct BootstrapPromise {
     pub(crate) cluster: u128,
     pub(crate) nodes: Vec<NodeInfo>,
 }
 
 #[derive(Deserialize)]
-pub(crate) struct Taken {
+pub(crate) struct JoinResponse {
     pub(crate) cluster: u128,
-    pub(crate) shown: Shown,
+    pub(crate) snapshot: MetadataSnapshot,
 }
 
-/// Finds all addresses of a `HOST:PORT`.
-type Resolve = Arc<dyn Fn(String) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>> + Send + Sync>;
+/// Resolves a `HOST:PORT` to all its addresses.
+type Resolver = Arc<dyn Fn(String) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>> + Send + Sync>;
 
-/// Who this node is, and to which cluster it belongs or is promised.
-pub(crate) struct Introduction {
-    me: NodeInfo,
-    disk: Arc<dyn Disk>,
+/// Discovery and bootstrap state of this node: its identity and the cluster that it belongs or is
+/// promised to.
+pub(crate) struct Discovery {
+    local_node: NodeInfo,
+    disk: Arc<dyn FileSystem>,
     dir: PathBuf,
-    peers: Arc<Peers>,
-    resolve: Resolve,
+    peers: Arc<PeerClient>,
+    resolve: Resolver,
     identity: Mutex<Identity>,
-    /// Its cluster has begun.
-    begun: tokio::sync::Notify,
+    /// Notified when the bootstrap is committed.
+    bootstrap_committed: tokio::sync::Notify,
 }
 
-/// What a node has learned by asking around.
-pub(crate) enum Belongs {
-    /// It belongs to a cluster already, or is promised to one: its groups are opened, and others call it.
-    Already,
-    /// It founds the metadata group with these.
-    Founder(Vec<NodeInfo>),
-    /// It was taken into a cluster that decided this so far.
-    Taken(Box<Shown>),
+/// Result of discovery.
+pub(crate) enum DiscoveryOutcome {
+    /// The node already belongs or is promised to a cluster. It opens its groups and waits for
+    /// peers to contact it.
+    AlreadyMember,
+    /// The node bootstraps the metadata group with these initial voters.
+    Coordinator(Vec<NodeInfo>),
+    /// The node has joined an existing cluster and received this metadata.
+    Joined(Box<MetadataSnapshot>),
 }
 
-impl Introduction {
-    pub(crate) fn new(me: NodeInfo, identity: Identity, disk: Arc<dyn Disk>, dir: PathBuf, peers: Arc<Peers>) -> Introduction {
-        if let Some(cluster) = identity.cluster.filter(|_| identity.begun) {
-            peers.belong_to(cluster);
+impl Discovery {
+    pub(crate) fn new(
+        local_node: NodeInfo,
+        identity: Identity,
+        disk: Arc<dyn FileSystem>,
+        dir: PathBuf,
+        peers: Arc<PeerClient>,
+    ) -> Discovery {
+        if let Some(cluster) = identity.cluster.filter(|_| identity.bootstrap_committed) {
+            peers.set_cluster_id(cluster);
         }
-        let resolve: Resolve = Arc::new(|name| Box::pin(async move { Ok(tokio::net::lookup_host(name).await?.collect()) }));
-        Introduction { me, disk, dir, peers, resolve, identity: Mutex::new(identity), begun: tokio::sync::Notify::new() }
+        let resolve: Resolver = Arc::new(|name| Box::pin(async move { Ok(tokio::net::lookup_host(name).await?.collect()) }));
+        Discovery { local_node, disk, dir, peers, resolve, identity: Mutex::new(identity), bootstrap_committed: tokio::sync::Notify::new() }
     }
 
-    /// This node.
-    pub(crate) fn me(&self) -> &NodeInfo {
-        &self.me
+    /// Returns the description of this node.
+    pub(crate) fn local_node(&self) -> &NodeInfo {
+        &self.local_node
     }
 
-    /// The cluster that it belongs to; not one that it is only promised to.
+    /// Returns the id of the cluster that this node belongs to. A promise alone does not count.
     pub(crate) fn cluster(&self) -> Option<u128> {
         let identity = self.identity.lock();
-        identity.cluster.filter(|_| identity.begun)
+        identity.cluster.filter(|_| identity.bootstrap_committed)
     }
 
-    /// With whom this node founds its cluster, if it is the one who does.
-    pub(crate) fn founders(&self) -> Vec<NodeInfo> {
-        self.identity.lock().founders.clone()
+    /// Returns the initial voters if this node is the bootstrap coordinator, and an empty list
+    /// otherwise.
+    pub(crate) fn initial_voters(&self) -> Vec<NodeInfo> {
+        self.identity.lock().initial_voters.clone()
     }
 
-    /// Whether this node had a log of the metadata group when it was started last.
+    /// Returns `true` if this node had a metadata Raft log in its previous run.
     pub(crate) fn has_metadata(&self) -> bool {
         self.identity.lock().has_metadata
     }
 
-    /// Takes note, durably, that it has one.
-    pub(crate) fn note_metadata(&self) -> Result<()> {
-        self.change(|identity| {
+    /// Durably records that this node has a metadata Raft log.
+    pub(crate) fn record_metadata_log(&self) -> Result<()> {
+        self.update_identity(|identity| {
             identity.has_metadata = true;
             Ok(())
         })
     }
 
-    /// Whether this node was started under another name than the one that its cluster took last.
+    /// Returns `true` if this node was started with a name other than the one last accepted by its
+    /// cluster.
     pub(crate) fn is_renamed(&self) -> bool {
-        self.identity.lock().name != self.me.name
+        self.identity.lock().name != self.local_node.name
     }
 
-    /// Takes note, durably, that its cluster has taken its name.
-    pub(crate) fn note_name(&self) -> Result<()> {
-        self.change(|identity| {
-            tracing::info!(was = identity.name, is = self.me.name, "the node has a new name");
-            identity.name.clone_from(&self.me.name);
+    /// Durably records that the cluster has accepted this node's name.
+    pub(crate) fn record_name(&self) -> Result<()> {
+        self.update_identity(|identity| {
+            tracing::info!(was = identity.name, is = self.local_node.name, "node renamed");
+            identity.name.clone_from(&self.local_node.name);
             Ok(())
         })
     }
 
-    /// Takes note, durably, that the cluster which it founds has come into being: from its next start on it waits for the others like
-    /// any member.
-    pub(crate) fn note_founded(&self) -> Result<()> {
-        self.change(|identity| {
-            identity.founders.clear();
+    /// Durably records that the cluster which this node bootstraps is initialized. On later
+    /// startups, the node waits for its peers like any other member.
+    pub(crate) fn record_initialized(&self) -> Result<()> {
+        self.update_identity(|identity| {
+            identity.initial_voters.clear();
             Ok(())
         })
     }
 
-    /// Refuses to be a node that runs already, where it was reached before or where these `others` know it: this data directory is then a copy of
-    /// its own. The others would take the two for one, and count on what only one of them has. So nobody is told of this address yet.
+    /// Fails if a node with the same id is already running at this node's previous address, or at
+    /// an address known to `others`. The data directory is then a copy. Peers would treat both
+    /// processes as one node and rely on state that only one of them has, so this check does not
+    /// advertise the local address.
     ///
-    /// That is asked at every start: a node was moved by a copy and its old machine boots, or a copy began while the node was stopped.
-    pub(crate) async fn refuse_to_be_two(&self, others: &[String]) -> Result<()> {
-        let before = self.identity.lock().rpc.clone();
-        let asked: BTreeSet<String> = before.into_iter().chain(others.iter().cloned()).collect();
+    /// The check runs at every startup. A node may have been moved by copying its directory before
+    /// its old machine boots again, or a copy may have been started while the node was stopped.
+    pub(crate) async fn ensure_not_duplicate(&self, others: &[String]) -> Result<()> {
+        let previous_address = self.identity.lock().rpc.clone();
+        let addresses: BTreeSet<String> = previous_address.into_iter().chain(others.iter().cloned()).collect();
         if self.cluster().is_some() {
-            let nowhere = NodeInfo { rpc: String::new(), ..self.me.clone() };
-            let hello = serde_json::to_vec(&Hello { node: nowhere, cluster: self.cluster() }).expect("writing to memory");
-            // This process may be reached there, too.
-            let is_twin = |node: &NodeInfo| node.id == self.me.id && node.rpc != self.me.rpc && !node.rpc.is_empty();
-            let mut answers = self.ask_each(asked.iter(), &hello).await;
-            let known = answers.iter().flat_map(|answer| &answer.nodes).filter(|node| is_twin(node));
-            let elsewhere: BTreeSet<String> = known.map(|node| node.rpc.clone()).filter(|rpc| !asked.contains(rpc)).collect();
-            answers.extend(self.ask_each(elsewhere.iter(), &hello).await);
-            if let Some(twin) = answers.iter().map(|answer| &answer.node).find(|node| is_twin(node)) {
-                let way_out = "start a new node with an empty --data-dir, or stop that one first and never start both; a copy of a whole \
-                               cluster needs a cluster secret of its own";
-                let why = format!("the node whose data directory this is runs already, at {}, and one is a copy: {way_out}", twin.rpc);
-                return Err(Error::OtherCluster { why });
+            let without_address = NodeInfo { rpc: String::new(), ..self.local_node.clone() };
+            let hello = serde_json::to_vec(&HelloRequest { node: without_address, cluster: self.cluster() })
+                .expect("in-memory serialization cannot fail");
+            // The address may also lead to this very process.
+            let is_duplicate = |node: &NodeInfo| node.id == self.local_node.id && node.rpc != self.local_node.rpc && !node.rpc.is_empty();
+            let mut responses = self.collect_hellos(addresses.iter(), &hello).await;
+            let duplicates = responses.iter().flat_map(|response| &response.nodes).filter(|node| is_duplicate(node));
+            let more_addresses: BTreeSet<String> = duplicates.map(|node| node.rpc.clone()).filter(|rpc| !addresses.contains(rpc)).collect();
+            responses.extend(self.collect_hellos(more_addresses.iter(), &hello).await);
+            if let Some(duplicate) = responses.iter().map(|response| &response.node).find(|node| is_duplicate(node)) {
+                let hint = "start a new node with an empty --data-dir, or stop the other process first and never run both; a copy of an entire cluster needs its own cluster secret";
+                let reason = format!(
+                    "duplicate node: the node that owns this data directory is already running at {}, so one of the directories is a copy; {hint}",
+                    duplicate.rpc
+                );
+                return Err(Error::ClusterMismatch { reason });
             }
         }
-        self.change(|identity| {
-            identity.rpc = Some(self.me.rpc.clone());
+        self.update_identity(|identity| {
+            identity.rpc = Some(self.local_node.rpc.clone());
             Ok(())
         })
     }
 
-    /// Who answers at these addresses.
-    async fn ask_each(&self, names: impl Iterator<Item = &String>, hello: &[u8]) -> Vec<HelloAnswer> {
-        let asked = names.filter(|name| **name != self.me.rpc).map(|name| self.ask(name, hello));
-        join_all(asked).await.into_iter().flatten().flatten().collect()
+    /// Sends a hello to each of `names` and returns the successful responses.
+    async fn collect_hellos(&self, names: impl Iterator<Item = &String>, hello: &[u8]) -> Vec<HelloResponse> {
+        let requests = names.filter(|name| **name != self.local_node.rpc).map(|name| self.send_hello(name, hello));
+        join_all(requests).await.into_iter().flatten().flatten().collect()
     }
 
-    /// Answers a hello, and takes note of where the other is.
-    pub(crate) fn hello(&self, hello: &Hello, nodes: Vec<NodeInfo>, founded: bool) -> Result<HelloAnswer> {
-        refuse_other(self.cluster(), hello.cluster, &hello.node)?;
-        self.peers.found_at(hello.node.id, &hello.node.rpc);
-        let nodes = if nodes.is_empty() { vec![self.me.clone()] } else { nodes };
+    /// Handles a hello request and records the sender's address.
+    pub(crate) fn hello(&self, hello: &HelloRequest, nodes: Vec<NodeInfo>, initialized: bool) -> Result<HelloResponse> {
+        ensure_same_cluster(self.cluster(), hello.cluster, &hello.node)?;
+        self.peers.set_address(hello.node.id, &hello.node.rpc);
+        let nodes = if nodes.is_empty() { vec![self.local_node.clone()] } else { nodes };
         let identity = self.identity.lock();
-        Ok(HelloAnswer { node: self.me.clone(), cluster: identity.cluster, begun: identity.begun, founded, nodes })
+        Ok(HelloResponse {
+            node: self.local_node.clone(),
+            cluster: identity.cluster,
+            bootstrap_committed: identity.bootstrap_committed,
+            initialized,
+            nodes,
+        })
     }
 
-    /// Promises this node to a cluster: to one at a time.
-    pub(crate) fn promise(&self, promise: &Promise) -> Result<()> {
-        promise.nodes.iter().for_each(|node| self.peers.found_at(node.id, &node.rpc));
-        self.change(|identity| match identity.cluster {
+    /// Promises this node to a cluster. Fails if it belongs or is promised to a different one.
+    pub(crate) fn promise(&self, promise: &BootstrapPromise) -> Result<()> {
+        promise.nodes.iter().for_each(|node| self.peers.set_address(node.id, &node.rpc));
+        self.update_identity(|identity| match identity.cluster {
             Some(cluster) if cluster == promise.cluster => Ok(()),
             Some(cluster) => {
-                let why = format!("node {} is of cluster {cluster:032x} or promised to it, not to {:032x}", self.me.name, promise.cluster);
-                Err(Error::OtherCluster { why })
+                let reason =
+                    format!("node {} belongs or is promised to cluster {cluster:032x}, not {:032x}", self.local_node.name, promise.cluster);
+                Err(Error::ClusterMismatch { reason })
             }
             None => {
                 identity.cluster = Some(promise.cluster);
-                identity.promised_to = promise.nodes.first().map(|founder| founder.id);
+                identity.promised_to = promise.nodes.first().map(|coordinator| coordinator.id);
                 Ok(())
             }
         })
     }
 
-    /// The cluster that it is promised to has begun, or it was taken into one that has.
-    pub(crate) fn begin(&self, promise: &Promise) -> Result<()> {
+    /// Makes this node a member of the cluster, either because the bootstrap was committed or
+    /// because the node has joined it.
+    pub(crate) fn commit_bootstrap(&self, promise: &BootstrapPromise) -> Result<()> {
         self.promise(promise)?;
-        self.change(|identity| {
-            identity.begun = true;
+        self.update_identity(|identity| {
+            identity.bootstrap_committed = true;
             identity.promised_to = None;
             Ok(())
         })?;
-        self.peers.belong_to(promise.cluster);
-        self.begun.notify_waiters();
+        self.peers.set_cluster_id(promise.cluster);
+        self.bootstrap_committed.notify_waiters();
         Ok(())
     }
 
-    /// The founder takes its founding back: the promise to it is void.
-    pub(crate) fn release(&self, promise: &Promise) -> Result<()> {
-        self.change(|identity| {
-            if identity.cluster == Some(promise.cluster) && !identity.begun {
+    /// Releases the promise after the coordinator has aborted the bootstrap.
+    pub(crate) fn release_promise(&self, promise: &BootstrapPromise) -> Result<()> {
+        self.update_identity(|identity| {
+            if identity.cluster == Some(promise.cluster) && !identity.bootstrap_committed {
                 identity.cluster = None;
-                identity.founders.clear();
+                identity.initial_voters.clear();
                 identity.promised_to = None;
             }
             Ok(())
         })
     }
 
-    /// The cluster that it belongs or is promised to, and the founder that has the promise.
-    fn promised(&self) -> Option<(u128, Option<NodeId>)> {
+    /// Returns the cluster that this node belongs or is promised to, and the coordinator that holds
+    /// the promise.
+    fn current_promise(&self) -> Option<(u128, Option<NodeId>)> {
         let identity = self.identity.lock();
         identity.cluster.map(|cluster| (cluster, identity.promised_to))
     }
 
-    /// Changes the identity, durably or not at all.
-    fn change(&self, change: impl FnOnce(&mut Identity) -> Result<()>) -> Result<()> {
+    /// Updates the identity atomically and durably.
+    fn update_identity(&self, update_identity: impl FnOnce(&mut Identity) -> Result<()>) -> Result<()> {
         let mut identity = self.identity.lock();
-        let mut changed = identity.clone();
-        change(&mut changed)?;
-        if changed != *identity {
-            changed.save(&*self.disk, &self.dir)?;
-            *identity = changed;
+        let mut updated = identity.clone();
+        update_identity(&mut updated)?;
+        if updated != *identity {
+            updated.save(&*self.disk, &self.dir)?;
+            *identity = updated;
         }
         Ok(())
     }
 
-    /// Asks around until this node belongs to a cluster.
-    pub(crate) async fn find(&self, join: &[String], expect: Option<u32>, new_cluster: u128) -> Result<Belongs> {
+    /// Runs discovery rounds until this node belongs to a cluster.
+    pub(crate) async fn discover(&self, join: &[String], bootstrap_expect: Option<u32>, new_cluster: u128) -> Result<DiscoveryOutcome> {
         let mut rounds = 0_u32;
-        let mut tell_after = TELL_AFTER;
+        let mut warn_after = WARN_AFTER_ROUNDS;
         loop {
-            let begun = self.begun.notified();
-            let founders = self.founders();
+            let bootstrap_committed = self.bootstrap_committed.notified();
+            let initial_voters = self.initial_voters();
             if self.cluster().is_some() {
-                return Ok(if founders.is_empty() { Belongs::Already } else { Belongs::Founder(founders) });
+                return Ok(if initial_voters.is_empty() {
+                    DiscoveryOutcome::AlreadyMember
+                } else {
+                    DiscoveryOutcome::Coordinator(initial_voters)
+                });
             }
-            if !founders.is_empty() && self.collect_promises(&founders).await? {
-                return Ok(Belongs::Founder(founders));
+            if !initial_voters.is_empty() && self.collect_promises(&initial_voters).await? {
+                return Ok(DiscoveryOutcome::Coordinator(initial_voters));
             }
-            let promised_before = self.promised();
-            let (answers, failures) = self.ask_all(join).await;
-            if let Some((cluster, Some(founder))) = promised_before
-                && promised_before == self.promised()
-                && answers.iter().any(|answer| answer.node.id == founder && answer.cluster != Some(cluster))
+            let previous_promise = self.current_promise();
+            let (responses, failures) = self.exchange_hellos(join).await;
+            if let Some((cluster, Some(coordinator))) = previous_promise
+                && previous_promise == self.current_promise()
+                && responses.iter().any(|response| response.node.id == coordinator && response.cluster != Some(cluster))
             {
-                tracing::info!(cluster = format!("{cluster:032x}"), "the founder of a cluster has given it up: the promise to it is void");
-                self.release(&Promise { cluster, nodes: Vec::new() })?;
+                tracing::info!(cluster = format!("{cluster:032x}"), "coordinator aborted the bootstrap; releasing promise");
+                self.release_promise(&BootstrapPromise { cluster, nodes: Vec::new() })?;
             }
-            let promised_to = self.promised().map(|(cluster, _)| cluster);
-            let mut refused = None;
-            for answer in &answers {
-                if let Some(cluster) = answer.cluster.filter(|cluster| answer.begun && promised_to == Some(*cluster)) {
-                    self.begin(&Promise { cluster, nodes: Vec::new() })?;
-                    return Ok(Belongs::Already);
+            let promised_to = self.current_promise().map(|(cluster, _)| cluster);
+            let mut join_error = None;
+            for response in &responses {
+                if let Some(cluster) = response.cluster.filter(|cluster| response.bootstrap_committed && promised_to == Some(*cluster)) {
+                    self.commit_bootstrap(&BootstrapPromise { cluster, nodes: Vec::new() })?;
+                    return Ok(DiscoveryOutcome::AlreadyMember);
                 }
-                if let (Some(cluster), true, None) = (answer.cluster, answer.founded, promised_to) {
-                    match self.join_by(answer, cluster).await {
-                        Ok(taken) => return Ok(Belongs::Taken(Box::new(taken))),
-                        Err(error @ Error::OtherCluster { .. }) => return Err(error),
+                if let (Some(cluster), true, None) = (response.cluster, response.initialized, promised_to) {
+                    match self.join_via(response, cluster).await {
+                        Ok(snapshot) => return Ok(DiscoveryOutcome::Joined(Box::new(snapshot))),
+                        Err(error @ Error::ClusterMismatch { .. }) => return Err(error),
                         Err(error) => {
-                            refused = Some(format!("node {} has a cluster and cannot take this one in yet: {error}", answer.node.name))
+                            join_error =
+                                Some(format!("node {} belongs to a cluster but cannot add this node yet: {error}", response.node.name))
                         }
                     }
                 }
             }
-            if let Some(founders) = self.founders_among(&answers, expect) {
-                self.found(&founders, new_cluster)?;
+            if let Some(initial_voters) = self.choose_initial_voters(&responses, bootstrap_expect) {
+                self.start_bootstrap(&initial_voters, new_cluster)?;
                 continue;
             }
             rounds += 1;
-            if rounds >= tell_after {
-                tell_after *= 2;
-                let why = why_no_cluster(promised_to, refused, expect, &answers, &failures);
-                let failures: Vec<String> = failures.iter().map(with_way_out).collect();
-                tracing::warn!(join = join.join(","), unreachable = failures.join("; "), "no cluster found yet: {why}");
+            if rounds >= warn_after {
+                warn_after *= 2;
+                let reason = describe_wait_reason(promised_to, join_error, bootstrap_expect, &responses, &failures);
+                let failures: Vec<String> = failures.iter().map(describe_with_hint).collect();
+                tracing::warn!(join = join.join(","), unreachable = failures.join("; "), "no cluster found yet: {reason}");
             }
             tokio::select! {
-                () = begun => {}
-                () = tokio::time::sleep(ASK_AGAIN) => {}
+                () = bootstrap_committed => {}
+                () = tokio::time::sleep(RETRY_DELAY) => {}
             }
         }
     }
 
-    /// Tells those addresses where this node is now, and learns where they are; returns who answered.
-    pub(crate) async fn ask_all(&self, join: &[String]) -> (Vec<HelloAnswer>, Vec<Error>) {
-        let hello = serde_json::to_vec(&Hello { node: self.me.clone(), cluster: self.cluster() }).expect("writing to memory");
-        let asked = join.iter().filter(|name| **name != self.me.rpc).map(|name| self.ask(name, &hello));
-        let (mut answers, mut failures) = (Vec::new(), Vec::new());
-        for answer in join_all(asked).await.into_iter().flatten() {
-            match answer {
-                // A name of many addresses, or this node's own under another name.
-                Ok(answer) if answer.node.id == self.me.id => {}
-                Ok(answer) if answers.iter().any(|known: &HelloAnswer| known.node.id == answer.node.id) => {}
-                Ok(answer) => answers.push(answer),
-                Err(why) => failures.push(why),
+    /// Advertises this node's address to the nodes at `join` and records their addresses. Returns
+    /// the responses and the failures.
+    pub(crate) async fn exchange_hellos(&self, join: &[String]) -> (Vec<HelloResponse>, Vec<Error>) {
+        let hello = serde_json::to_vec(&HelloRequest { node: self.local_node.clone(), cluster: self.cluster() })
+            .expect("in-memory serialization cannot fail");
+        let requests = join.iter().filter(|name| **name != self.local_node.rpc).map(|name| self.send_hello(name, &hello));
+        let (mut responses, mut failures) = (Vec::new(), Vec::new());
+        for response in join_all(requests).await.into_iter().flatten() {
+            match response {
+                // Skip this node itself, reached through a multi-address name or an alias.
+                Ok(response) if response.node.id == self.local_node.id => {}
+                Ok(response) if responses.iter().any(|existing: &HelloResponse| existing.node.id == response.node.id) => {}
+                Ok(response) => responses.push(response),
+                Err(reason) => failures.push(reason),
             }
         }
-        // What a node says of itself is newer than what others remember of it.
-        let remembered = answers.iter().flat_map(|answer| &answer.nodes);
-        for node in remembered.chain(answers.iter().map(|answer| &answer.node)) {
-            self.peers.found_at(node.id, &node.rpc);
+        // A node's own report of its address is more recent than what others have cached, so apply
+        // it last.
+        let cached_nodes = responses.iter().flat_map(|response| &response.nodes);
+        for node in cached_nodes.chain(responses.iter().map(|response| &response.node)) {
+            self.peers.set_address(node.id, &node.rpc);
         }
-        (answers, failures)
+        (responses, failures)
     }
 
-    /// Asks everybody whom a name stands for.
-    async fn ask(&self, name: &str, hello: &[u8]) -> Vec<Result<HelloAnswer>> {
-        let found = tokio::time::timeout(ASK_TIMEOUT, (self.resolve)(name.to_owned())).await;
-        let addresses = match found {
+    /// Sends a hello to every address that `name` resolves to.
+    async fn send_hello(&self, name: &str, hello: &[u8]) -> Vec<Result<HelloResponse>> {
+        let resolved = tokio::time::timeout(REQUEST_TIMEOUT, (self.resolve)(name.to_owned())).await;
+        let addresses = match resolved {
             Ok(Ok(addresses)) if addresses.len() > 1 => addresses.into_iter().map(Some).collect(),
-            // One node, reached as everything else reaches it; or none, and the connection says why.
+            // With one address, connect in the usual way. With none, the connection attempt reports
+            // the error.
             _ => vec![None],
         };
         join_all(addresses.into_iter().map(|address| async move {
-            let (lane, path, hello) = (Lane::Votes, "/peer/v1/hello", hello.to_vec());
+            let (lane, path, hello) = (ConnectionClass::Votes, "/peer/v1/hello", hello.to_vec());
             let call = async {
                 match address {
-                    Some(address) => self.peers.call_one_of(name, address, lane, path, hello).await,
-                    None => self.peers.call_at(name, lane, path, hello).await,
+                    Some(address) => self.peers.call_resolved(name, address, lane, path, hello).await,
+                    None => self.peers.call_address(name, lane, path, hello).await,
                 }
             };
-            let failed = |why: String| {
+            let to_error = |reason: String| {
                 let node = address.map_or_else(|| name.to_owned(), |address| format!("{name} ({address})"));
-                Error::PeerFailed { node, why }
+                Error::PeerFailed { node, reason }
             };
-            let answer = tokio::time::timeout(ASK_TIMEOUT, call).await.map_err(|_| failed("no answer".to_owned()))??;
-            serde_json::from_slice(&answer).map_err(|e| failed(e.to_string()))
+            let response = tokio::time::timeout(REQUEST_TIMEOUT, call).await.map_err(|_| to_error("request timed out".to_owned()))??;
+            serde_json::from_slice(&response).map_err(|e| to_error(e.to_string()))
         }))
         .await
     }
 
-    async fn join_by(&self, answer: &HelloAnswer, cluster: u128) -> Result<Shown> {
-        let me = serde_json::to_vec(&self.me).expect("writing to memory");
-        let taken = self.peers.call_at(&answer.node.rpc, Lane::Asks, "/peer/v1/join", me).await?;
-        let taken: Taken = serde_json::from_slice(&taken)
-            .map_err(|e| Error::PeerFailed { node: answer.node.name.clone(), why: format!("its answer is none: {e}") })?;
-        if taken.cluster != cluster {
-            return Err(Error::OtherCluster { why: format!("node {} changed its cluster", answer.node.name) });
+    async fn join_via(&self, response: &HelloResponse, cluster: u128) -> Result<MetadataSnapshot> {
+        let local_node = serde_json::to_vec(&self.local_node).expect("in-memory serialization cannot fail");
+        let body = self.peers.call_address(&response.node.rpc, ConnectionClass::Requests, "/peer/v1/join", local_node).await?;
+        let joined: JoinResponse = serde_json::from_slice(&body)
+            .map_err(|e| Error::PeerFailed { node: response.node.name.clone(), reason: format!("invalid response: {e}") })?;
+        if joined.cluster != cluster {
+            return Err(Error::ClusterMismatch { reason: format!("node {} changed its cluster", response.node.name) });
         }
-        self.begin(&Promise { cluster, nodes: Vec::new() })?;
-        Ok(taken.shown)
+        self.commit_bootstrap(&BootstrapPromise { cluster, nodes: Vec::new() })?;
+        Ok(joined.snapshot)
     }
 
-    /// The founders, if there are as many as expected, nobody in reach has a cluster that this node could join, and this node is to
-    /// lead the founding.
-    fn founders_among(&self, answers: &[HelloAnswer], expect: Option<u32>) -> Option<Vec<NodeInfo>> {
-        let expect = expect? as usize;
-        if !self.me.roles.storage || self.identity.lock().cluster.is_some() || answers.iter().any(has_cluster) {
+    /// Returns the initial voters if this node should coordinate a bootstrap: the expected number
+    /// of storage nodes was discovered, none of them has a cluster, and this node has the smallest
+    /// id.
+    fn choose_initial_voters(&self, responses: &[HelloResponse], bootstrap_expect: Option<u32>) -> Option<Vec<NodeInfo>> {
+        let bootstrap_expect = bootstrap_expect? as usize;
+        if !self.local_node.roles.storage || self.identity.lock().cluster.is_some() || responses.iter().any(has_cluster) {
             return None;
         }
-        let others = answers.iter().filter(|answer| answer.node.roles.storage).map(|answer| answer.node.clone());
-        let mut founders: Vec<NodeInfo> = others.chain([self.me.clone()]).collect();
-        founders.sort_by_key(|node| node.id);
-        (founders.len() >= expect && founders[0].id == self.me.id).then(|| founders[..expect.max(1)].to_vec())
+        let others = responses.iter().filter(|response| response.node.roles.storage).map(|response| response.node.clone());
+        let mut initial_voters: Vec<NodeInfo> = others.chain([self.local_node.clone()]).collect();
+        initial_voters.sort_by_key(|node| node.id);
+        (initial_voters.len() >= bootstrap_expect && initial_voters[0].id == self.local_node.id)
+            .then(|| initial_voters[..bootstrap_expect.max(1)].to_vec())
     }
 
-    /// Decides, durably, that this node founds a cluster with these.
-    fn found(&self, founders: &[NodeInfo], cluster: u128) -> Result<()> {
-        self.change(|identity| {
+    /// Durably records the decision to bootstrap `cluster` with `initial_voters`.
+    fn start_bootstrap(&self, initial_voters: &[NodeInfo], cluster: u128) -> Result<()> {
+        self.update_identity(|identity| {
             identity.cluster = Some(cluster);
-            identity.founders = founders.to_vec();
+            identity.initial_voters = initial_voters.to_vec();
             Ok(())
         })
     }
 
-    /// Returns `true` when every founder has promised itself and the cluster has begun, `false` when another was quicker.
-    async fn collect_promises(&self, founders: &[NodeInfo]) -> Result<bool> {
-        let cluster = self.identity.lock().cluster.expect("a founder has its cluster");
-        let promise = Promise { cluster, nodes: founders.to_vec() };
-        let others: Vec<&NodeInfo> = founders.iter().filter(|node| node.id != self.me.id).collect();
+    /// Collects the promises of all initial voters and commits the bootstrap. Returns `false` if it
+    /// was aborted, because another coordinator was first or a node did not respond in time.
+    async fn collect_promises(&self, initial_voters: &[NodeInfo]) -> Result<bool> {
+        let cluster = self.identity.lock().cluster.expect("coordinator has a cluster id");
+        let promise = BootstrapPromise { cluster, nodes: initial_voters.to_vec() };
+        let others: Vec<&NodeInfo> = initial_voters.iter().filter(|node| node.id != self.local_node.id).collect();
         let deadline = tokio::time::Instant::now() + PROMISES_TIMEOUT;
         let mut rounds = 0_u32;
         let mut waiting = others.clone();
         while !waiting.is_empty() {
-            let mut left = Vec::new();
+            let mut remaining = Vec::new();
             for node in waiting {
-                match self.tell(node, "found", &promise).await {
+                match self.send_bootstrap_message(node, "found", &promise).await {
                     Ok(()) => {}
-                    Err(Error::OtherCluster { why }) => {
-                        tracing::info!(why, "another node was quicker: this one does not found a cluster");
-                        return self.give_back(&promise).await;
+                    Err(Error::ClusterMismatch { reason }) => {
+                        tracing::info!(reason, "another node is already bootstrapping a cluster; aborting bootstrap");
+                        return self.abort_bootstrap(&promise).await;
                     }
                     Err(error) if tokio::time::Instant::now() >= deadline => {
-                        tracing::warn!(node = node.name, %error, "a node has not promised itself to the cluster: it is founded with others");
-                        return self.give_back(&promise).await;
+                        tracing::warn!(node = node.name, %error, "timed out waiting for bootstrap promise; aborting bootstrap");
+                        return self.abort_bootstrap(&promise).await;
                     }
                     Err(error) => {
-                        if rounds.is_multiple_of(TELL_AFTER) {
-                            tracing::warn!(node = node.name, %error, "a node has not promised itself to the cluster; it is asked again");
+                        if rounds.is_multiple_of(WARN_AFTER_ROUNDS) {
+                            tracing::warn!(node = node.name, %error, "bootstrap promise request failed; retrying");
                         }
-                        left.push(node);
+                        remaining.push(node);
                     }
                 }
             }
-            waiting = left;
+            waiting = remaining;
             if !waiting.is_empty() {
                 rounds += 1;
-                tokio::time::sleep(ASK_AGAIN).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         }
-        self.begin(&promise)?;
-        tracing::info!(nodes = founders.len(), cluster = format!("{cluster:032x}"), "the cluster begins");
+        self.commit_bootstrap(&promise)?;
+        tracing::info!(nodes = initial_voters.len(), cluster = format!("{cluster:032x}"), "cluster bootstrap committed");
         for node in others {
-            // Who does not hear of it now hears of it when it asks around.
-            let _ = self.tell(node, "begin", &promise).await;
+            // A node that misses this message learns of the commit in its next discovery round.
+            let _ = self.send_bootstrap_message(node, "begin", &promise).await;
         }
         Ok(true)
     }
 
-    /// Takes the founding back.
-    async fn give_back(&self, promise: &Promise) -> Result<bool> {
-        // Here first: who is not reached asks this node who it is, and finds that it founds nothing.
-        self.release(promise)?;
-        for node in promise.nodes.iter().filter(|node| node.id != self.me.id) {
-            let _ = self.tell(node, "release", promise).await;
+    /// Aborts the bootstrap and releases all promises.
+    async fn abort_bootstrap(&self, promise: &BootstrapPromise) -> Result<bool> {
+        // Release locally first. A node that misses the message sees the abort in this node's next
+        // hello response.
+        self.release_promise(promise)?;
+        for node in promise.nodes.iter().filter(|node| node.id != self.local_node.id) {
+            let _ = self.send_bootstrap_message(node, "release", promise).await;
         }
         Ok(false)
     }
 
-    async fn tell(&self, node: &NodeInfo, what: &str, promise: &Promise) -> Result<()> {
-        let body = serde_json::to_vec(promise).expect("writing to memory");
-        let path = format!("/peer/v1/{what}");
-        let call = self.peers.call_at(&node.rpc, Lane::Votes, &path, body);
-        match tokio::time::timeout(ASK_TIMEOUT, call).await {
-            Ok(answer) => answer.map(|_| ()),
-            Err(_) => Err(Error::PeerFailed { node: node.name.clone(), why: "no answer".to_owned() }),
+    async fn send_bootstrap_message(&self, node: &NodeInfo, endpoint: &str, promise: &BootstrapPromise) -> Result<()> {
+        let body = serde_json::to_vec(promise).expect("in-memory serialization cannot fail");
+        let path = format!("/peer/v1/{endpoint}");
+        let call = self.peers.call_address(&node.rpc, ConnectionClass::Votes, &path, body);
+        match tokio::time::timeout(REQUEST_TIMEOUT, call).await {
+            Ok(response) => response.map(|_| ()),
+            Err(_) => Err(Error::PeerFailed { node: node.name.clone(), reason: "request timed out".to_owned() }),
         }
     }
 }
 
-/// What a node without a cluster waits for. `refused`: why one that it could join does not take it in.
-fn why_no_cluster(
+/// Describes what a node without a cluster is waiting for. `join_error` is the reason why an
+/// existing cluster rejected it.
+fn describe_wait_reason(
     promised_to: Option<u128>,
-    refused: Option<String>,
-    expect: Option<u32>,
-    answers: &[HelloAnswer],
+    join_error: Option<String>,
+    bootstrap_expect: Option<u32>,
+    responses: &[HelloResponse],
     failures: &[Error],
 ) -> String {
-    match (promised_to, refused, expect) {
+    match (promised_to, join_error, bootstrap_expect) {
         (Some(cluster), ..) => format!(
-            "this node has promised itself to the cluster {cluster:032x}, which has not begun: whoever founds it does not answer. If that \
-             node is gone for ever, start this one with an empty --data-dir: it holds nothing yet"
+            "this node is promised to cluster {cluster:032x}, whose bootstrap is incomplete because the coordinator does not respond; if the coordinator is permanently lost, restart this node with an empty --data-dir (it holds no data yet)"
         ),
-        (None, Some(refused), _) => refused,
-        (None, None, Some(expect)) => match answers.iter().find(|answer| has_cluster(answer)) {
+        (None, Some(join_error), _) => join_error,
+        (None, None, Some(bootstrap_expect)) => match responses.iter().find(|response| has_cluster(response)) {
             Some(other) => format!(
-                "node {} has a cluster, or is promised to one, that takes nobody in yet: this node waits for it. Start the other nodes of \
-                 that cluster; the log of {0} says more",
+                "waiting for the cluster of node {}, which does not accept new nodes yet; start the other nodes of that cluster, and see the log of {0} for details",
                 other.node.name
             ),
             None => {
-                let found = 1 + answers.iter().filter(|answer| answer.node.roles.storage).count();
-                format!("waiting for {expect} storage nodes, {found} found")
+                let discovered = 1 + responses.iter().filter(|response| response.node.roles.storage).count();
+                format!("waiting for {bootstrap_expect} storage nodes, {discovered} found")
             }
         },
-        (None, None, None) if answers.is_empty() && !failures.is_empty() => "none of them could be asked; each says why".to_owned(),
+        (None, None, None) if responses.is_empty() && !failures.is_empty() => {
+            "all join addresses are unreachable; see the error of each".to_owned()
+        }
         (None, None, None) => {
-            "none of them belongs to a cluster; one of them must be started alone first, or with --bootstrap-expect".to_owned()
+            "none of the nodes belongs to a cluster; first start one of them without --join, or use --bootstrap-expect".to_owned()
         }
     }
 }
 
-/// Whether a storage node has a cluster or is promised to one, though nobody may be taken in there yet.
-fn has_cluster(answer: &HelloAnswer) -> bool {
-    answer.node.roles.storage && answer.cluster.is_some()
+/// Returns `true` if the responder is a storage node that belongs or is promised to a cluster, even
+/// one that cannot be joined yet.
+fn has_cluster(response: &HelloResponse) -> bool {
+    response.node.roles.storage && response.cluster.is_some()
 }
 
-fn refuse_other(ours: Option<u128>, theirs: Option<u128>, node: &NodeInfo) -> Result<()> {
+fn ensure_same_cluster(ours: Option<u128>, theirs: Option<u128>, node: &NodeInfo) -> Result<()> {
     match (ours, theirs) {
-        (Some(ours), Some(theirs)) if ours != theirs => Err(Error::OtherCluster {
-            why: format!(
-                "node {} belongs to cluster {theirs:032x}, this one to {ours:032x}: start it with an empty --data-dir to take it in",
+        (Some(ours), Some(theirs)) if ours != theirs => Err(Error::ClusterMismatch {
+            reason: format!(
+                "cluster mismatch: node {} belongs to cluster {theirs:032x}, this node to {ours:032x}; restart it with an empty --data-dir to add it",
                 node.name
             ),
         }),
@@ -521,9 +569,9 @@ fn refuse_other(ours: Option<u128>, theirs: Option<u128>, node: &NodeInfo) -> Re
     }
 }
 
-/// Where the others were, beside the addresses that are given.
-pub(crate) fn addresses(join: &[String], nodes: impl Iterator<Item = NodeInfo>, me: NodeId) -> Vec<String> {
-    let mut all: Vec<String> = nodes.filter(|node| node.id != me && !node.rpc.is_empty()).map(|node| node.rpc).collect();
+/// Returns the last known addresses of the other nodes, excluding those in `join`.
+pub(crate) fn known_addresses(join: &[String], nodes: impl Iterator<Item = NodeInfo>, local_id: NodeId) -> Vec<String> {
+    let mut all: Vec<String> = nodes.filter(|node| node.id != local_id && !node.rpc.is_empty()).map(|node| node.rpc).collect();
     all.retain(|rpc| !join.contains(rpc));
     all.sort_unstable();
     all.dedup();
@@ -532,106 +580,108 @@ pub(crate) fn addresses(join: &[String], nodes: impl Iterator<Item = NodeInfo>, 
 
 #[cfg(test)]
 mod tests {
-    use storage::disk::FaultyDisk;
+    use storage::disk::FaultInjectionFileSystem;
     use tokio::net::TcpListener;
     use tokio::sync::watch;
 
     use super::*;
-    use crate::directory::room::Room;
+    use crate::directory::room::DiskSpaceMonitor;
     use crate::peer::client::Runtimes;
-    use crate::peer::switchboard::Switchboard;
-    use crate::peer::{PeerDoor, PeerSecurity, serve};
+    use crate::peer::switchboard::PeerHandlers;
+    use crate::peer::{PeerSecurity, PeerServer, serve};
 
-    /// Nodes behind a headless service: one name, and an address for each of them, the asker's among them. They answer until
-    /// the sender is gone.
-    async fn behind_one_name(count: usize) -> (Vec<Arc<Switchboard>>, watch::Sender<bool>) {
+    /// Starts nodes behind a headless service: one name that resolves to all their addresses,
+    /// including the caller's. They serve requests until the returned sender is dropped.
+    async fn start_behind_one_name(count: usize) -> (Vec<Arc<PeerHandlers>>, watch::Sender<bool>) {
         let mut listeners = Vec::new();
         for _ in 0..count {
             listeners.push(TcpListener::bind("127.0.0.1:0").await.unwrap());
         }
         let addresses: Vec<SocketAddr> = listeners.iter().map(|listener| listener.local_addr().unwrap()).collect();
-        let (closing, closed) = watch::channel(false);
+        let (shutdown_tx, shutdown_rx) = watch::channel(false);
         let mut nodes = Vec::new();
         for (listener, id) in listeners.into_iter().zip(1..) {
-            let me = NodeInfo { rpc: listener.local_addr().unwrap().to_string(), ..NodeInfo::numbered(id) };
+            let local_node = NodeInfo { rpc: listener.local_addr().unwrap().to_string(), ..NodeInfo::for_test(id) };
             let identity = Identity {
                 cluster: None,
-                node: me.id,
-                name: me.name.clone(),
+                node: local_node.id,
+                name: local_node.name.clone(),
                 incarnation: 1,
-                begun: false,
-                founders: Vec::new(),
+                bootstrap_committed: false,
+                initial_voters: Vec::new(),
                 promised_to: None,
                 has_metadata: false,
                 rpc: None,
             };
-            let peers = Peers::new(me.id, PeerSecurity::default(), Runtimes::here());
-            let (disk, dir) = (Arc::new(FaultyDisk::new(id)), PathBuf::from("/data"));
-            let room = Arc::new(Room::new(disk.clone(), dir.clone(), 0));
-            let mut introduction = Introduction::new(me, identity, disk, dir, peers.clone());
+            let peers = PeerClient::new(local_node.id, PeerSecurity::default(), Runtimes::current());
+            let (disk, dir) = (Arc::new(FaultInjectionFileSystem::new(id)), PathBuf::from("/data"));
+            let disk_space = Arc::new(DiskSpaceMonitor::new(disk.clone(), dir.clone(), 0));
+            let mut discovery = Discovery::new(local_node, identity, disk, dir, peers.clone());
             let all = addresses.clone();
-            introduction.resolve = Arc::new(move |name| {
+            discovery.resolve = Arc::new(move |name| {
                 assert_eq!(name, "storage:2559");
                 Box::pin(std::future::ready(Ok(all.clone())))
             });
-            let (switchboard, door) = (Switchboard::new(introduction, peers, room), PeerDoor::new(PeerSecurity::default()));
-            door.open(switchboard.clone());
-            let answering = door.clone();
-            let answer = move |request| {
-                let door = answering.clone();
-                async move { door.answer(request).await }
+            let (handlers, server) = (PeerHandlers::new(discovery, peers, disk_space), PeerServer::new(PeerSecurity::default()));
+            server.set_handlers(handlers.clone());
+            let handler_server = server.clone();
+            let handler = move |request| {
+                let server = handler_server.clone();
+                async move { server.handle(request).await }
             };
-            tokio::spawn(serve::serve(listener, None, door, 10, answer, closed.clone()));
-            nodes.push(switchboard);
+            tokio::spawn(serve::serve(listener, None, server, 10, handler, shutdown_rx.clone()));
+            nodes.push(handlers);
         }
-        (nodes, closing)
+        (nodes, shutdown_tx)
     }
 
-    /// How many each of these founds a cluster with; the n-th would give it the number 7 + n.
-    async fn founders(nodes: &[Arc<Switchboard>]) -> Vec<usize> {
+    /// Runs discovery on all `nodes` and returns the number of initial voters that each one
+    /// bootstraps with. The n-th node proposes the cluster id 7 + n.
+    async fn run_discovery(nodes: &[Arc<PeerHandlers>]) -> Vec<usize> {
         let join = ["storage:2559".to_owned()];
-        let finding = nodes.iter().zip(7..).map(|(node, new_cluster)| node.introduction.find(&join, Some(3), new_cluster));
-        let found = tokio::time::timeout(Duration::from_secs(60), join_all(finding)).await.expect("they find each other");
-        let founders = found.into_iter().map(|belongs| match belongs.unwrap() {
-            Belongs::Founder(founders) => founders.len(),
-            Belongs::Already => 0,
-            Belongs::Taken(_) => panic!("nobody is there to be taken in by"),
+        let discoveries = nodes.iter().zip(7..).map(|(node, new_cluster)| node.discovery.discover(&join, Some(3), new_cluster));
+        let outcomes = tokio::time::timeout(Duration::from_secs(60), join_all(discoveries)).await.expect("discovery completes");
+        let voter_counts = outcomes.into_iter().map(|outcome| match outcome.unwrap() {
+            DiscoveryOutcome::Coordinator(initial_voters) => initial_voters.len(),
+            DiscoveryOutcome::AlreadyMember => 0,
+            DiscoveryOutcome::Joined(_) => panic!("there is no cluster to join"),
         });
-        founders.collect()
+        voter_counts.collect()
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn three_nodes_behind_one_name_found_a_cluster() {
-        let (nodes, _closing) = behind_one_name(3).await;
-        assert_eq!(founders(&nodes).await, [3, 0, 0]);
-        assert!(nodes.iter().all(|node| node.introduction.cluster() == Some(7)));
+    async fn three_nodes_behind_one_name_bootstrap_a_cluster() {
+        let (nodes, _shutdown_tx) = start_behind_one_name(3).await;
+        assert_eq!(run_discovery(&nodes).await, [3, 0, 0]);
+        assert!(nodes.iter().all(|node| node.discovery.cluster() == Some(7)));
     }
 
-    /// The cluster of the first three has begun and nothing is decided in it yet: nobody can be taken in.
+    /// The first three nodes have committed a bootstrap, but the metadata is not initialized, so no
+    /// node can join yet.
     #[tokio::test(flavor = "multi_thread")]
-    async fn three_more_nodes_found_no_second_cluster() {
-        let (nodes, _closing) = behind_one_name(6).await;
-        assert_eq!(founders(&nodes[..3]).await, [3, 0, 0]);
+    async fn additional_nodes_do_not_bootstrap_a_second_cluster() {
+        let (nodes, _shutdown_tx) = start_behind_one_name(6).await;
+        assert_eq!(run_discovery(&nodes[..3]).await, [3, 0, 0]);
         for node in &nodes[3..] {
-            let (answers, failures) = node.introduction.ask_all(&["storage:2559".to_owned()]).await;
-            assert!(answers.len() == 5 && failures.is_empty(), "{} answers, {failures:?}", answers.len());
-            assert!(node.introduction.founders_among(&answers, Some(3)).is_none());
+            let (responses, failures) = node.discovery.exchange_hellos(&["storage:2559".to_owned()]).await;
+            assert!(responses.len() == 5 && failures.is_empty(), "{} responses, {failures:?}", responses.len());
+            assert!(node.discovery.choose_initial_voters(&responses, Some(3)).is_none());
         }
-        let clusters: Vec<u128> = nodes.iter().filter_map(|node| node.introduction.cluster()).collect();
+        let clusters: Vec<u128> = nodes.iter().filter_map(|node| node.discovery.cluster()).collect();
         assert_eq!(clusters, [7, 7, 7]);
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_peer_of_another_cluster_is_refused() {
-        let (nodes, _closing) = behind_one_name(3).await;
-        assert_eq!(founders(&nodes).await, [3, 0, 0]);
-        let node = nodes[0].introduction.me();
-        let asker = Peers::new(NodeId(9), PeerSecurity::default(), Runtimes::here());
-        asker.found_at(node.id, &node.rpc);
-        asker.belong_to(7);
-        asker.call(node.id, Lane::Votes, "/peer/v1/alive", "").await.expect("it is of this cluster");
-        asker.belong_to(8);
-        let error = asker.call(node.id, Lane::Votes, "/peer/v1/alive", "").await.unwrap_err();
-        assert!(matches!(error, Error::OtherCluster { .. }), "{error}");
+    async fn peer_of_another_cluster_is_rejected() {
+        let (nodes, _shutdown_tx) = start_behind_one_name(3).await;
+        assert_eq!(run_discovery(&nodes).await, [3, 0, 0]);
+        let node = nodes[0].discovery.local_node();
+        let client = PeerClient::new(NodeId(9), PeerSecurity::default(), Runtimes::current());
+        client.set_address(node.id, &node.rpc);
+        client.set_cluster_id(7);
+        client.call(node.id, ConnectionClass::Votes, "/peer/v1/alive", "").await.expect("same cluster id is accepted");
+        client.set_cluster_id(8);
+        let error = client.call(node.id, ConnectionClass::Votes, "/peer/v1/alive", "").await.unwrap_err();
+        assert!(matches!(error, Error::ClusterMismatch { .. }), "{error}");
     }
 }

@@ -1,7 +1,8 @@
-//! How a starting node comes to know what its cluster has decided.
+//! Metadata initialization during node startup.
 //!
-//! It opens its member of the metadata group, if it is to have one, and says where it is now. A founder has the cluster come into
-//! being; any other node waits until it hears that it has.
+//! The node opens its member of the metadata group, if it has one, and advertises its current
+//! address. The bootstrap coordinator then initializes the cluster. All other nodes wait until they
+//! observe the initialization.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,304 +14,332 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::errors::Fatal;
 use tokio::time::Instant;
 
-use super::bootstrap::{self, Belongs};
-use super::{Shared, is_empty, make_dir};
-use crate::directory::blocking::blocking;
-use crate::group::leadership::Leadership;
+use super::bootstrap::{self, DiscoveryOutcome};
+use super::{NodeContext, create_dir_durably, is_dir_empty};
+use crate::directory::blocking::run_blocking;
+use crate::group::leadership::LeadershipChecker;
 use crate::group::network::GroupNetwork;
-use crate::group::{self, Founding, GroupId, GroupKind, METADATA, Types};
+use crate::group::{self, BootstrapMode, GroupId, GroupKind, METADATA_GROUP_NAME, TypeConfig};
 use crate::health::Health;
-use crate::log_store::{LogStore, ToldOfFailures};
+use crate::log_store::{HealthHandles, LogStore};
 use crate::metadata::command::Command;
-use crate::metadata::{self, Metadata, MetadataMachine, Published};
+use crate::metadata::{self, MetadataClient, MetadataStateMachine, PublishedState};
 use crate::nodes::{NodeInfo, NodeState};
-use crate::peer::failure::{is_answer, with_way_out};
-use crate::peer::switchboard::{GroupHandle, Switchboard};
+use crate::peer::failure::{describe_with_hint, is_peer_response};
+use crate::peer::switchboard::{GroupHandle, PeerHandlers};
 use crate::shard_map::ShardMap;
 use crate::{Error, Result};
 
-/// First and largest segment of the metadata group's log.
+/// Sizes of the first and of the largest WAL segment of the metadata group.
 pub(crate) const METADATA_SEGMENT_BYTES: (u64, u64) = (1 << 20, 4 << 20);
 
-/// Replicas that a shard should have where nobody says otherwise; fewer nodes hold fewer.
-const REPLICATION: u32 = 3;
-/// Where only nodes of another cluster answer, those of its own may take so long to start.
-const STRANGERS_PATIENCE: Duration = Duration::from_secs(5);
-/// Between two tries to have something decided while the cluster is coming into being.
-const TRY_AGAIN: Duration = Duration::from_millis(100);
-/// A node that hears nothing of the metadata any more looks for the others so often.
-const HELLO_AGAIN: Duration = Duration::from_secs(5);
-/// While a node waits to hear what was decided, it says so after this time, and then this often.
-const TELL_FIRST: Duration = Duration::from_secs(5);
-const TELL_EVERY: Duration = Duration::from_secs(30);
-/// And why it does not reach so many of the others; of so many.
-const TOLD_OF: usize = 5;
-const ASKED: usize = 100;
-/// What it says then.
-const NOBODY_DECIDES: &str = "nobody says what the cluster has decided: a majority of the nodes that keep the metadata must be there";
-/// And where none of them is there.
-const GIVE_UP: &str = "; where they are gone for ever, 'alluvium cluster recover --help' says what to do";
+/// Default replication factor. A cluster with fewer nodes has fewer replicas.
+const DEFAULT_REPLICATION: u32 = 3;
+/// Time to wait for nodes of this node's cluster to start while only nodes of another cluster
+/// respond.
+const CLUSTER_MISMATCH_TIMEOUT: Duration = Duration::from_secs(5);
+/// Delay between proposal attempts while the cluster is starting.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Interval at which a node that receives no metadata updates repeats discovery.
+const REDISCOVERY_INTERVAL: Duration = Duration::from_secs(5);
+/// Delay of the first warning while waiting for the metadata, and the interval between later
+/// warnings.
+const FIRST_WARN_DELAY: Duration = Duration::from_secs(5);
+const WARN_INTERVAL: Duration = Duration::from_secs(30);
+/// Maximum number of peer errors included in that warning, and maximum number of peers probed for
+/// it.
+const MAX_REPORTED_FAILURES: usize = 5;
+const MAX_PROBED_PEERS: usize = 100;
+/// Text of that warning.
+const METADATA_UNAVAILABLE: &str = "metadata is unavailable: a quorum of the metadata group must be running";
+/// Hint appended to the warning if no storage node is reachable.
+const RECOVERY_HINT: &str = "; if these nodes are permanently lost, see 'alluvium cluster recover --help'";
 
-impl Shared {
-    /// Opens this node's part of the metadata and founds the cluster where it is new; returns when this node knows what was decided.
-    pub(super) async fn open_metadata(self: &Arc<Shared>, belongs: Belongs, founders: &[NodeInfo]) -> Result<Arc<Metadata>> {
-        let (member, published) = self.open_member(founders).await?.unzip();
+impl NodeContext {
+    /// Opens the metadata on this node and initializes the cluster if it is new. Returns once this
+    /// node has the committed metadata.
+    pub(super) async fn open_metadata(
+        self: &Arc<NodeContext>,
+        discovery_outcome: DiscoveryOutcome,
+        initial_voters: &[NodeInfo],
+    ) -> Result<Arc<MetadataClient>> {
+        let (member, published) = self.open_metadata_member(initial_voters).await?.unzip();
         let published = published.unwrap_or_default();
-        if let Belongs::Taken(shown) = &belongs {
-            published.publish(Arc::new(shown.state.clone().taken_up()), shown.next);
+        if let DiscoveryOutcome::Joined(snapshot) = &discovery_outcome {
+            published.publish(Arc::new(snapshot.state.clone().after_load()), snapshot.next_index);
         }
-        let metadata = Metadata::new(member, self.peers().cloned(), self.runtime.clone(), published.clone());
-        if let Some(switchboard) = &self.switchboard {
-            switchboard.connect_metadata(metadata.clone());
-            tokio::spawn(metadata::follow::follow(metadata.clone(), published, switchboard.peers().clone()));
-            self.say_hello(&metadata).await?;
+        let metadata = MetadataClient::new(member, self.peers().cloned(), self.runtime.clone(), published.clone());
+        if let Some(handlers) = &self.peer_handlers {
+            handlers.register_metadata(metadata.clone());
+            tokio::spawn(metadata::follow::run_watch(metadata.clone(), published, handlers.peers().clone()));
+            self.announce_to_peers(&metadata).await?;
         }
-        self.found(&metadata, founders).await?;
+        self.initialize_cluster(&metadata, initial_voters).await?;
         Ok(metadata)
     }
 
-    /// Opens this node's member of the metadata group, and what that shows; `None`: it is to have none.
-    async fn open_member(self: &Arc<Shared>, founders: &[NodeInfo]) -> Result<Option<(metadata::Member, Arc<Published>)>> {
+    /// Opens the local member of the metadata group and returns it with its published state.
+    /// Returns `None` if this node has no member.
+    async fn open_metadata_member(
+        self: &Arc<NodeContext>,
+        initial_voters: &[NodeInfo],
+    ) -> Result<Option<(metadata::MetadataReplica, Arc<PublishedState>)>> {
         let dir = self.options.data_dir.join("meta");
-        let has_log = !is_empty(&*self.options.disk, &dir.join("wal"))?;
-        // One that has lost the role votes until its group has let it go: several may have lost it at once, and nothing is decided without
-        // them.
-        if !self.me.roles.storage && !has_log {
+        let has_log = !is_dir_empty(&*self.options.fs, &dir.join("wal"))?;
+        // A node that has lost the storage role keeps voting until the group removes it. Several
+        // nodes may lose the role at once, and the group would have no quorum without them.
+        if !self.local_node.roles.storage && !has_log {
             return Ok(None);
         }
-        // A node that is alone has shards from its first start on.
-        let was_here = self.known.any() || self.switchboard.as_ref().is_some_and(|switchboard| switchboard.introduction.has_metadata());
-        if was_here && !has_log {
-            let what = "the metadata (databases, schemas, where shards are) is gone, and with it what this node has agreed to: put \
-                        the folder back, or take an empty --data-dir and a new node"
+        // A standalone node has shards from its first startup on.
+        let had_metadata =
+            self.known_replicas.has_replicas() || self.peer_handlers.as_ref().is_some_and(|handlers| handlers.discovery.has_metadata());
+        if had_metadata && !has_log {
+            let message = "the metadata (databases, schemas, shard placement) is missing, including this node's Raft state; restore the directory, or start a new node with an empty --data-dir"
                 .to_owned();
-            return Err(storage::Error::Corrupt { path: dir, at: 0, what }.into());
+            return Err(storage::Error::Corrupt { path: dir, offset: 0, reason: message }.into());
         }
-        make_dir(&*self.options.disk, &dir, &self.options.data_dir)?;
-        let shared = self.clone();
-        let (log, (machine, shown)) = blocking(move || {
-            let wal = shared.wal(dir.join("wal"), METADATA_SEGMENT_BYTES);
-            let told = ToldOfFailures { group: Arc::default(), node: shared.health.clone() };
+        create_dir_durably(&*self.options.fs, &dir, &self.options.data_dir)?;
+        let node_ctx = self.clone();
+        let (log, (state_machine, published)) = run_blocking(move || {
+            let wal = node_ctx.wal_options(dir.join("wal"), METADATA_SEGMENT_BYTES);
+            let failure_sinks = HealthHandles { group: Arc::default(), node: node_ctx.health.clone() };
             let log = LogStore::open(
                 GroupKind::Metadata,
-                METADATA,
+                METADATA_GROUP_NAME,
                 wal,
-                (shared.me.id.0, shared.founding_replica(GroupId::Metadata, shared.me.id)),
-                told,
+                (node_ctx.local_node.id.0, node_ctx.initial_replica_id(GroupId::Metadata, node_ctx.local_node.id)),
+                failure_sinks,
             )?;
-            let (machine, shown) = MetadataMachine::open(shared.options.disk.clone(), dir.join("snapshot"))?;
-            machine.refuse_gap(log.log().purged())?;
-            Ok((log, (machine, shown)))
+            let (state_machine, published) = MetadataStateMachine::open(node_ctx.options.fs.clone(), dir.join("snapshot"))?;
+            state_machine.ensure_no_gap(log.log().purged_index())?;
+            Ok((log, (state_machine, published)))
         })
         .await?;
-        // Once there is a log and before it holds a vote: a crash in between leaves one that nobody counts on.
-        if let Some(switchboard) = &self.switchboard {
-            let switchboard = switchboard.clone();
-            blocking(move || switchboard.introduction.note_metadata()).await?;
+        // Set the flag after the log is created and before it holds a vote. A crash in between
+        // leaves a log that no peer relies on.
+        if let Some(handlers) = &self.peer_handlers {
+            let handlers = handlers.clone();
+            run_blocking(move || handlers.discovery.record_metadata_log()).await?;
         }
-        let founding = match founders.is_empty() {
-            true => Founding::Wait,
-            false => Founding::With(self.founders(GroupId::Metadata, founders.iter().cloned())),
+        let bootstrap_mode = match initial_voters.is_empty() {
+            true => BootstrapMode::Join,
+            false => BootstrapMode::Initialize(self.initial_members(GroupId::Metadata, initial_voters.iter().cloned())),
         };
-        let log_of_group = log.log();
-        let network = GroupNetwork { group: GroupId::Metadata, peers: self.peers().cloned(), own: Arc::default() };
-        let raft = group::start(METADATA, self.me.id.0, founding, log, machine, network).await?;
-        if let Some(switchboard) = &self.switchboard {
-            switchboard.connect_group(GroupId::Metadata, GroupHandle::Metadata(raft.clone()), log_of_group.clone());
+        let group_log = log.log();
+        let network = GroupNetwork { group: GroupId::Metadata, peers: self.peers().cloned(), local: Arc::default() };
+        let raft = group::start(METADATA_GROUP_NAME, self.local_node.id.0, bootstrap_mode, log, state_machine, network).await?;
+        if let Some(handlers) = &self.peer_handlers {
+            handlers.register_group(GroupId::Metadata, GroupHandle::Metadata(raft.clone()), group_log.clone());
         }
-        self.runtime.spawn(stop_with(raft.clone(), self.health.clone()));
-        let leadership = Leadership::new(GroupId::Metadata, self.peers().cloned());
-        Ok(Some((metadata::Member { raft, log: log_of_group, leadership }, shown)))
+        self.runtime.spawn(stop_node_on_failure(raft.clone(), self.health.clone()));
+        let leadership = LeadershipChecker::new(GroupId::Metadata, self.peers().cloned());
+        Ok(Some((metadata::MetadataReplica { raft, log: group_log, leadership }, published)))
     }
 
-    /// Tells those who may not know where this node is now, and learns where they are; again while the node knows of
-    /// nothing decided, or has no member and hears nothing. Refused where one of them knows that this node was given up: with others that were it could go on as if
-    /// nothing had been; and where nobody of its own cluster is there and others are of another one.
-    async fn say_hello(&self, metadata: &Arc<Metadata>) -> Result<()> {
-        let (Some(switchboard), Some(with)) = (&self.switchboard, &self.options.peers) else { return Ok(()) };
-        // An address that was decided counts when it changes: until then what a node says of itself is newer.
-        let mut decided: HashMap<NodeId, String> = HashMap::new();
+    /// Advertises this node's address and learns the addresses of its peers. A background task
+    /// repeats this while the cluster is not initialized, or while the node has no metadata member
+    /// and receives no updates.
+    ///
+    /// Fails if a peer reports that this node was removed, because removed nodes could otherwise
+    /// form a quorum among themselves. Also fails if only nodes of another cluster respond.
+    async fn announce_to_peers(&self, metadata: &Arc<MetadataClient>) -> Result<()> {
+        let (Some(handlers), Some(peer_options)) = (&self.peer_handlers, &self.options.peers) else { return Ok(()) };
+        // Apply an address from the metadata only when it changes. Until then, the address that a
+        // node reports itself is more recent.
+        let mut committed_addresses: HashMap<NodeId, String> = HashMap::new();
         for node in metadata.state().nodes.values() {
-            switchboard.peers().found_at(node.id, &node.rpc);
-            decided.insert(node.id, node.rpc.clone());
+            handlers.peers().set_address(node.id, &node.rpc);
+            committed_addresses.insert(node.id, node.rpc.clone());
         }
-        // Those of `join` were asked before anything was opened.
-        switchboard.introduction.refuse_to_be_two(&self.remembered_storage(metadata, &with.join)).await?;
-        // Who is at an address that this node remembers may be anybody by now; those that it was told to join count.
-        let ask = move |switchboard: Arc<Switchboard>, metadata: Arc<Metadata>, join: Vec<String>, me: NodeId| async move {
-            let remembered = bootstrap::addresses(&join, metadata.state().nodes.values().cloned(), me);
-            let introduction = &switchboard.introduction;
-            let ((mut answers, failures), (more, _)) = tokio::join!(introduction.ask_all(&join), introduction.ask_all(&remembered));
-            answers.extend(more);
-            (answers, failures)
+        // The `join` addresses were already checked before anything was opened.
+        handlers.discovery.ensure_not_duplicate(&self.known_storage_addresses(metadata, &peer_options.join)).await?;
+        // A cached address may have been reassigned to any other process, so only failures of
+        // `join` addresses count.
+        let exchange_hellos = move |handlers: Arc<PeerHandlers>, metadata: Arc<MetadataClient>, join: Vec<String>, local_id: NodeId| async move {
+            let cached_addresses = bootstrap::known_addresses(&join, metadata.state().nodes.values().cloned(), local_id);
+            let discovery = &handlers.discovery;
+            let ((mut responses, failures), (more_responses, _)) =
+                tokio::join!(discovery.exchange_hellos(&join), discovery.exchange_hellos(&cached_addresses));
+            responses.extend(more_responses);
+            (responses, failures)
         };
-        let (switchboard, metadata, join, me) = (switchboard.clone(), metadata.clone(), with.join.clone(), self.me.id);
-        let patience = Instant::now() + STRANGERS_PATIENCE;
-        let answers = loop {
-            let (answers, failures) = ask(switchboard.clone(), metadata.clone(), join.clone(), me).await;
-            let stranger = failures.into_iter().find_map(|error| if let Error::OtherCluster { why } = error { Some(why) } else { None });
-            match stranger.filter(|_| answers.is_empty()) {
-                None => break answers,
-                Some(why) if Instant::now() > patience => {
-                    let way_out = "--join names nodes of another cluster than the one that --data-dir belongs to: choose an empty --data-dir to \
-                                   join them, or leave them out";
-                    return Err(Error::OtherCluster { why: format!("{why}; {way_out}") });
+        let (handlers, metadata, join, local_id) = (handlers.clone(), metadata.clone(), peer_options.join.clone(), self.local_node.id);
+        let deadline = Instant::now() + CLUSTER_MISMATCH_TIMEOUT;
+        let responses = loop {
+            let (responses, failures) = exchange_hellos(handlers.clone(), metadata.clone(), join.clone(), local_id).await;
+            let cluster_mismatch =
+                failures.into_iter().find_map(|error| if let Error::ClusterMismatch { reason } = error { Some(reason) } else { None });
+            match cluster_mismatch.filter(|_| responses.is_empty()) {
+                None => break responses,
+                Some(reason) if Instant::now() > deadline => {
+                    let hint = "the nodes in --join belong to a different cluster than --data-dir; use an empty --data-dir to join them, or remove them from --join";
+                    return Err(Error::ClusterMismatch { reason: format!("{reason}; {hint}") });
                 }
-                // Others of its own cluster may be starting as well.
-                Some(_) => tokio::time::sleep(TRY_AGAIN).await,
+                // Other nodes of this cluster may still be starting.
+                Some(_) => tokio::time::sleep(RETRY_DELAY).await,
             }
         };
-        if answers.iter().flat_map(|answer| &answer.nodes).any(|node| node.id == me && node.given_up) {
-            return Err(Error::OtherCluster { why: metadata::given_up(&self.me.name) });
+        if responses.iter().flat_map(|answer| &answer.nodes).any(|node| node.id == local_id && node.is_removed) {
+            return Err(Error::ClusterMismatch { reason: metadata::removed_node_message(&self.local_node.name) });
         }
         tokio::spawn(async move {
-            let (mut news, mut was_lost) = (metadata.news(), false);
+            let (mut metadata_changes, mut was_disconnected) = (metadata.subscribe(), false);
             loop {
                 for node in metadata.state().nodes.values() {
-                    if decided.insert(node.id, node.rpc.clone()).as_ref() != Some(&node.rpc) {
-                        switchboard.peers().found_at(node.id, &node.rpc);
+                    if committed_addresses.insert(node.id, node.rpc.clone()).as_ref() != Some(&node.rpc) {
+                        handlers.peers().set_address(node.id, &node.rpc);
                     }
                 }
                 if metadata.state().cluster.is_none() {
-                    ask(switchboard.clone(), metadata.clone(), join.clone(), me).await;
-                    let _ = tokio::time::timeout(TRY_AGAIN * 5, news.changed()).await;
+                    exchange_hellos(handlers.clone(), metadata.clone(), join.clone(), local_id).await;
+                    let _ = tokio::time::timeout(RETRY_DELAY * 5, metadata_changes.changed()).await;
                     continue;
                 }
-                let _ = tokio::time::timeout(HELLO_AGAIN, news.changed()).await;
-                // All storage nodes may have other addresses by now, and none of them remembers this one before they have a leader.
-                let is_lost = metadata.own().is_none() && !metadata.has_fresh_news();
-                if is_lost {
-                    switchboard.introduction.ask_all(&join).await;
-                } else if was_lost {
-                    // What others remembered meanwhile may be older than what was decided.
-                    decided.clear();
+                let _ = tokio::time::timeout(REDISCOVERY_INTERVAL, metadata_changes.changed()).await;
+                // All storage nodes may have new addresses, and they do not know this node until
+                // they have elected a leader.
+                let is_disconnected = metadata.local_replica().is_none() && !metadata.is_state_fresh();
+                if is_disconnected {
+                    handlers.discovery.exchange_hellos(&join).await;
+                } else if was_disconnected {
+                    // Addresses learned from peers in the meantime may be older than those in the
+                    // metadata.
+                    committed_addresses.clear();
                 }
-                was_lost = is_lost;
+                was_disconnected = is_disconnected;
             }
         });
         Ok(())
     }
 
-    /// Where other storage nodes were, beside `join`. Until the metadata group has a leader, its members may be all that this node knows of.
-    fn remembered_storage(&self, metadata: &Metadata, join: &[String]) -> Vec<String> {
-        let mut at: HashMap<NodeId, String> = HashMap::new();
-        if let Some(member) = metadata.own() {
-            at.extend(group::membership(&member.raft).nodes().map(|(id, node)| (NodeId(*id), node.rpc.clone())));
+    /// Returns the last known addresses of the other storage nodes, excluding those in `join`.
+    /// Until the metadata group has a leader, its members may be the only nodes known.
+    fn known_storage_addresses(&self, metadata: &MetadataClient, join: &[String]) -> Vec<String> {
+        let mut addresses: HashMap<NodeId, String> = HashMap::new();
+        if let Some(member) = metadata.local_replica() {
+            addresses.extend(group::membership(&member.raft).nodes().map(|(id, node)| (NodeId(*id), node.rpc.clone())));
         }
         for node in metadata.state().nodes.values().filter(|node| node.roles.storage && node.state != NodeState::Gone) {
-            at.insert(node.id, node.rpc.clone());
+            addresses.insert(node.id, node.rpc.clone());
         }
-        at.remove(&self.me.id);
-        at.into_values().filter(|rpc| !rpc.is_empty() && !join.contains(rpc)).collect()
+        addresses.remove(&self.local_node.id);
+        addresses.into_values().filter(|rpc| !rpc.is_empty() && !join.contains(rpc)).collect()
     }
 
-    /// Has the cluster come into being, if that is this node's to do; returns when it has.
-    async fn found(&self, metadata: &Arc<Metadata>, founders: &[NodeInfo]) -> Result<()> {
-        let mut news = metadata.news();
-        let mut patience = TELL_FIRST;
+    /// Initializes the cluster if this node is the bootstrap coordinator. Returns once the cluster
+    /// is initialized.
+    async fn initialize_cluster(&self, metadata: &Arc<MetadataClient>, initial_voters: &[NodeInfo]) -> Result<()> {
+        let mut metadata_changes = metadata.subscribe();
+        let mut warn_delay = FIRST_WARN_DELAY;
         while metadata.state().cluster.is_none() {
-            if founders.is_empty() {
-                if tokio::time::timeout(patience, news.changed()).await.is_err() {
-                    self.tell_that_nobody_decides("this node has heard of no decision yet").await;
-                    patience = TELL_EVERY;
+            if initial_voters.is_empty() {
+                if tokio::time::timeout(warn_delay, metadata_changes.changed()).await.is_err() {
+                    self.warn_metadata_unavailable("this node has not received any metadata yet").await;
+                    warn_delay = WARN_INTERVAL;
                 }
                 continue;
             }
             let shards = ShardMap::even(self.options.shards);
-            let replication = self.options.peers.as_ref().and_then(|with| with.replicas).unwrap_or(REPLICATION);
-            let command = Command::Found { cluster: self.cluster, shards, replication, nodes: founders.to_vec() };
-            match metadata.decide(command).await {
+            let replication = self.options.peers.as_ref().and_then(|peer_options| peer_options.replicas).unwrap_or(DEFAULT_REPLICATION);
+            let command = Command::Bootstrap { cluster: self.cluster_id, shards, replication, nodes: initial_voters.to_vec() };
+            match metadata.propose(command).await {
                 Ok(_) => {}
-                Err(error) if self.switchboard.is_none() => return Err(error),
+                Err(error) if self.peer_handlers.is_none() => return Err(error),
                 Err(error) => {
-                    tracing::warn!(%error, "the cluster is not founded yet; it is tried again");
-                    tokio::time::sleep(TRY_AGAIN).await;
+                    tracing::warn!(%error, "cluster initialization failed; retrying");
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
             }
         }
-        if let Some(switchboard) = self.switchboard.as_ref().filter(|_| !founders.is_empty()) {
-            let switchboard = switchboard.clone();
-            blocking(move || switchboard.introduction.note_founded()).await?;
+        if let Some(handlers) = self.peer_handlers.as_ref().filter(|_| !initial_voters.is_empty()) {
+            let handlers = handlers.clone();
+            run_blocking(move || handlers.discovery.record_initialized()).await?;
         }
         Ok(())
     }
 
-    /// Says that nobody decides, and why some of the other nodes cannot be asked: that may be what keeps the cluster from it. How to
-    /// give nodes up is told only where none that may decide is there.
-    async fn tell_that_nobody_decides(&self, why: &str) {
-        let (Some(switchboard), Some(with)) = (&self.switchboard, &self.options.peers) else { return };
-        let peers = switchboard.peers();
-        let mut asked = with.join.clone();
-        asked.extend(peers.known().into_iter().filter_map(|node| peers.address(node)).filter(|address| !with.join.contains(address)));
-        asked.truncate(ASKED);
-        let (answers, failures) = switchboard.introduction.ask_all(&asked).await;
-        let is_there = answers.iter().any(|answer| answer.node.roles.storage) || failures.iter().any(is_answer);
-        let way_out = if is_there { "" } else { GIVE_UP };
-        let unreachable = failures.iter().map(with_way_out).take(TOLD_OF).collect::<Vec<_>>().join("; ");
-        tracing::warn!(why, unreachable, "{NOBODY_DECIDES}{way_out}");
+    /// Warns that the metadata is unavailable and lists the errors of some unreachable peers, which
+    /// may be the cause. Unsafe recovery is suggested only if no storage node is reachable.
+    async fn warn_metadata_unavailable(&self, reason: &str) {
+        let (Some(handlers), Some(peer_options)) = (&self.peer_handlers, &self.options.peers) else { return };
+        let peers = handlers.peers();
+        let mut addresses = peer_options.join.clone();
+        addresses.extend(
+            peers.known_nodes().into_iter().filter_map(|node| peers.address(node)).filter(|address| !peer_options.join.contains(address)),
+        );
+        addresses.truncate(MAX_PROBED_PEERS);
+        let (responses, failures) = handlers.discovery.exchange_hellos(&addresses).await;
+        let any_reachable = responses.iter().any(|answer| answer.node.roles.storage) || failures.iter().any(is_peer_response);
+        let hint = if any_reachable { "" } else { RECOVERY_HINT };
+        let unreachable = failures.iter().map(describe_with_hint).take(MAX_REPORTED_FAILURES).collect::<Vec<_>>().join("; ");
+        tracing::warn!(reason, unreachable, "{METADATA_UNAVAILABLE}{hint}");
     }
 
-    /// Tells the cluster that this node is there. Where others are still starting too it waits until the metadata is led.
-    pub(super) async fn register(&self, metadata: &Arc<Metadata>) -> Result<()> {
-        let mut tell_at = tokio::time::Instant::now();
+    /// Registers this node in the metadata. If other nodes are still starting, waits until the
+    /// metadata group has a leader.
+    pub(super) async fn register(&self, metadata: &Arc<MetadataClient>) -> Result<()> {
+        let mut next_warning = tokio::time::Instant::now();
         loop {
-            match self.try_to_register(metadata).await {
-                Err(Error::NoMetadataLeader { why }) if self.switchboard.is_some() => {
-                    if tokio::time::Instant::now() >= tell_at {
-                        self.tell_that_nobody_decides(&why).await;
-                        tell_at = tokio::time::Instant::now() + TELL_EVERY;
+            match self.try_register(metadata).await {
+                Err(Error::NoMetadataLeader { reason }) if self.peer_handlers.is_some() => {
+                    if tokio::time::Instant::now() >= next_warning {
+                        self.warn_metadata_unavailable(&reason).await;
+                        next_warning = tokio::time::Instant::now() + WARN_INTERVAL;
                     }
-                    tokio::time::sleep(TRY_AGAIN).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
-                told => return told,
+                result => return result,
             }
         }
     }
 
-    async fn try_to_register(&self, metadata: &Arc<Metadata>) -> Result<()> {
-        let Some(switchboard) = self.switchboard.clone().filter(|switchboard| switchboard.introduction.is_renamed()) else {
-            return metadata.register(self.me.clone(), self.peers()).await;
+    async fn try_register(&self, metadata: &Arc<MetadataClient>) -> Result<()> {
+        let Some(handlers) = self.peer_handlers.clone().filter(|handlers| handlers.discovery.is_renamed()) else {
+            return metadata.register(self.local_node.clone(), self.peers()).await;
         };
-        // Only an empty directory takes the place of the node that had its name: this one may have been given the name by mistake.
+        // Only a node with an empty directory may replace the node that has its name. This one may
+        // have been renamed by mistake.
         metadata.refresh().await?;
         let state = metadata.state().clone();
-        let is_needed =
-            |node: &NodeInfo| node.state == NodeState::Active || state.placements.values().any(|at| at.replicas.contains(&node.id));
-        let has_name = |node: &&NodeInfo| {
-            node.name == self.me.name && node.id != self.me.id && node.roles.storage && !node.given_up && is_needed(node)
+        let is_needed = |node: &NodeInfo| {
+            node.state == NodeState::Active || state.placements.values().any(|placement| placement.replicas.contains(&node.id))
         };
-        if let (Some(own), Some(other)) = (state.nodes.get(&self.me.id), state.nodes.values().find(has_name)) {
-            let why = format!(
-                "{} is the data directory of node {}, and {} is another node, which would be given up: start it with --node-id {1}, or with a \
-                 name that no node has",
+        let has_name = |node: &&NodeInfo| {
+            node.name == self.local_node.name && node.id != self.local_node.id && node.roles.storage && !node.is_removed && is_needed(node)
+        };
+        if let (Some(local_node), Some(other)) = (state.nodes.get(&self.local_node.id), state.nodes.values().find(has_name)) {
+            let reason = format!(
+                "node name conflict: {} is the data directory of node {}, and {} is a different node that would be removed; start with --node-id {1}, or with an unused name",
                 self.options.data_dir.display(),
-                own.name,
+                local_node.name,
                 other.name
             );
-            return Err(Error::OtherCluster { why });
+            return Err(Error::ClusterMismatch { reason });
         }
-        metadata.register(self.me.clone(), self.peers()).await?;
-        blocking(move || switchboard.introduction.note_name()).await
+        metadata.register(self.local_node.clone(), self.peers()).await?;
+        run_blocking(move || handlers.discovery.record_name()).await
     }
 
-    pub(super) fn refuse_another_cluster(&self, metadata: &Metadata) -> Result<()> {
-        if metadata.state().cluster == Some(self.cluster) {
+    pub(super) fn ensure_same_cluster(&self, metadata: &MetadataClient) -> Result<()> {
+        if metadata.state().cluster == Some(self.cluster_id) {
             return Ok(());
         }
         let path = self.options.data_dir.join("meta");
-        let what = "it belongs to another cluster than the directory it is in".to_owned();
-        Err(Error::Storage(storage::Error::Corrupt { path, at: 0, what }))
+        let message = "metadata belongs to a different cluster than its data directory".to_owned();
+        Err(Error::Storage(storage::Error::Corrupt { path, offset: 0, reason: message }))
     }
 }
 
-/// Ends the node with its member of the metadata group: without it nothing new can be decided here, and the next start may mend it.
-async fn stop_with(member: Raft<Types, MetadataMachine>, health: Arc<Health>) {
+/// Stops the node when its metadata group member fails. Without the member, no metadata change can
+/// be committed here, and a restart may fix it.
+async fn stop_node_on_failure(member: Raft<TypeConfig, MetadataStateMachine>, health: Arc<Health>) {
     let mut metrics = member.metrics();
     loop {
         match &metrics.borrow_watched().running_state {
             Ok(()) => {}
             Err(Fatal::Stopped) => return,
-            Err(ended) => return health.stop(format!("its member of the metadata group has ended: {ended}")),
+            Err(error) => return health.stop(format!("metadata group member failed: {error}")),
         }
         if metrics.changed().await.is_err() {
             return;

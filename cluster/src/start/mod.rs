@@ -1,12 +1,16 @@
-//! How a node starts: whose directory is this, where are the others, the metadata group, then all shards at once.
+//! Node startup: load the identity, discover peers, open the metadata group, then open all shards
+//! concurrently.
 //!
-//! A node that is alone returns only when every log is replayed and every group leads. A node with peers returns when it
-//! belongs to its cluster, knows what the metadata group has decided, and its replicas are open and have what their leaders had
-//! when they said that they lead: whoever stops one node after the other then never stops a majority. Groups whose other
-//! members are still starting find their leader later. A damaged metadata group keeps the node from starting, because
-//! without it no row has a name; a damaged shard does not (`residents/mod.rs`).
+//! A standalone node finishes startup once every log is replayed and it leads every group. A node
+//! with peers finishes once it belongs to its cluster, has the committed metadata, and its replicas
+//! have caught up to the point at which their leaders first contacted them. A rolling restart
+//! therefore never takes down a quorum. Groups whose other members are still starting elect a
+//! leader later.
 //!
-//! How nodes find each other and found a cluster is in `bootstrap.rs`.
+//! A corrupt metadata group prevents startup, because no data can be read without the catalog. A
+//! corrupt shard does not (`replica_manager/mod.rs`).
+//!
+//! Discovery and cluster bootstrap are in `discovery.rs`.
 
 pub(crate) mod bootstrap;
 mod metadata;
@@ -17,70 +21,72 @@ use std::time::Duration;
 
 use model::ErrorKind;
 use parking_lot::Mutex;
-use storage::compaction::MergeRoom;
-use storage::disk::WatchedDisk;
+use storage::compaction::CompactionBudget;
+use storage::disk::MonitoredFileSystem;
 use storage::wal::Syncer;
 use tokio::runtime::Handle;
 
-use self::bootstrap::{Belongs, Introduction};
+use self::bootstrap::{Discovery, DiscoveryOutcome};
 pub(crate) use self::metadata::METADATA_SEGMENT_BYTES;
-pub(crate) use self::shared::{Shared, founding_replica, is_empty, make_dir};
+pub(crate) use self::shared::{NodeContext, create_dir_durably, initial_replica_id, is_dir_empty};
 use crate::clock::SteadyClock;
-use crate::directory::identity::{Chance, Identity, KnownReplicas};
-use crate::directory::room::Room;
-use crate::directory::watchdog::Watchdog;
-use crate::forward::Forwards;
+use crate::directory::identity::{IdGenerator, Identity, KnownReplicas};
+use crate::directory::room::DiskSpaceMonitor;
+use crate::directory::watchdog::DiskWatchdog;
+use crate::forward::RoutingState;
 use crate::group::dead_leaders;
 use crate::health::Health;
 use crate::metrics::Metrics;
 use crate::node::Cluster;
 use crate::nodes::{NodeInfo, NodeState, Roles};
 use crate::options::ClusterOptions;
-use crate::peer::Peers;
+use crate::peer::PeerClient;
 use crate::peer::client::Runtimes;
-use crate::peer::switchboard::Switchboard;
+use crate::peer::switchboard::PeerHandlers;
 use crate::placement::{members, places};
-use crate::residents::memtables::Memtables;
-use crate::residents::{self, Residents};
-use crate::upkeep::Permits;
-use crate::upkeep::cutoffs::Cutoffs;
+use crate::residents::memtables::WriteBufferManager;
+use crate::residents::{self, ReplicaManager};
+use crate::upkeep::JobLimiter;
+use crate::upkeep::cutoffs::RetentionController;
 use crate::{Result, split};
 
-/// Free bytes below which no write is let in.
+/// Writes are rejected when free disk space falls below this size.
 const RESERVE_BYTES: u64 = 32 << 20;
-/// A node with peers whose replicas hear from no leader, or get no further, for so long says that it is ready all the same.
-const LEADERS_TIMEOUT: Duration = Duration::from_secs(10);
+/// A node with peers reports ready after this time even if its replicas have no leader or make no
+/// progress.
+const LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Threads of the groups' runtime: half the cores. What a group hands from task to task then mostly stays on one thread
-/// and wakes nobody.
-fn group_threads() -> usize {
-    cores().div_ceil(2)
+/// Returns the number of Raft runtime threads: half the cores. Messages between the tasks of a
+/// group then mostly stay on one thread, which avoids wakeups.
+fn raft_thread_count() -> usize {
+    core_count().div_ceil(2)
 }
 
-fn cores() -> usize {
+fn core_count() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }
 
 pub(crate) async fn start(options: ClusterOptions) -> Result<Arc<Cluster>> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(group_threads())
+        .worker_threads(raft_thread_count())
         .thread_name("groups")
         .enable_all()
         .build()
-        .map_err(|e| storage::Error::io("start the threads for", &options.data_dir, e))?;
-    let mut runtime = Abandoned(Some(runtime));
-    let handle = runtime.0.as_ref().expect("just made").handle().clone();
-    let runtimes = Runtimes { groups: handle.clone(), clients: Handle::current() };
+        .map_err(|e| storage::Error::io("start threads for", &options.data_dir, e))?;
+    let mut runtime = RuntimeGuard(Some(runtime));
+    let handle = runtime.0.as_ref().expect("runtime was just created").handle().clone();
+    let runtimes = Runtimes { raft: handle.clone(), clients: Handle::current() };
     let started = handle.spawn(open(options, runtimes)).await;
     let cluster = started.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))?;
     *cluster.runtime.lock() = runtime.0.take();
     Ok(cluster)
 }
 
-/// A runtime that nobody may need: whoever starts a node may also lose patience, on a thread that must not wait.
-struct Abandoned(Option<tokio::runtime::Runtime>);
+/// Shuts a runtime down in the background when dropped. The startup future may be cancelled on a
+/// thread that must not block.
+struct RuntimeGuard(Option<tokio::runtime::Runtime>);
 
-impl Drop for Abandoned {
+impl Drop for RuntimeGuard {
     fn drop(&mut self) {
         if let Some(runtime) = self.0.take() {
             runtime.shutdown_background();
@@ -89,114 +95,118 @@ impl Drop for Abandoned {
 }
 
 async fn open(mut options: ClusterOptions, runtimes: Runtimes) -> Result<Arc<Cluster>> {
-    let runtime = runtimes.groups.clone();
-    let watched = options.peers.as_ref().map(|_| Arc::new(WatchedDisk::new(options.disk.clone())));
-    if let Some(watched) = &watched {
-        options.disk = watched.clone();
+    let runtime = runtimes.raft.clone();
+    let monitored_fs = options.peers.as_ref().map(|_| Arc::new(MonitoredFileSystem::new(options.fs.clone())));
+    if let Some(monitored_fs) = &monitored_fs {
+        options.fs = monitored_fs.clone();
     }
-    let disk = options.disk.clone();
-    let mut chance = Chance::new(options.seed);
+    let disk = options.fs.clone();
+    let mut id_generator = IdGenerator::new(options.seed);
     disk.create_dir_all(&options.data_dir).map_err(|e| storage::Error::io("create", options.data_dir.clone(), e))?;
-    let identity = Identity::take(&*disk, &options.data_dir, &options.node, options.peers.is_some(), &mut chance)?;
-    let me = this_node(&options, &identity);
-    let new_cluster = chance.number();
-    let room = Arc::new(Room::new(disk.clone(), options.data_dir.clone(), RESERVE_BYTES));
-    let (switchboard, belongs) = match &options.peers {
-        None => (None, Belongs::Already),
-        Some(with) => {
-            let peers = Peers::new(me.id, with.door.security().clone(), runtimes);
-            let introduction = Introduction::new(me.clone(), identity.clone(), disk.clone(), options.data_dir.clone(), peers.clone());
-            let switchboard = Switchboard::new(introduction, peers, room.clone());
-            with.door.open(switchboard.clone());
-            switchboard.introduction.refuse_to_be_two(&with.join).await?;
-            let belongs = switchboard.introduction.find(&with.join, with.bootstrap_expect, new_cluster).await?;
-            (Some(switchboard), belongs)
+    let identity = Identity::load_or_create(&*disk, &options.data_dir, &options.node, options.peers.is_some(), &mut id_generator)?;
+    let local_node = local_node_info(&options, &identity);
+    let new_cluster_id = id_generator.next_id();
+    let disk_space = Arc::new(DiskSpaceMonitor::new(disk.clone(), options.data_dir.clone(), RESERVE_BYTES));
+    let (handlers, discovery_outcome) = match &options.peers {
+        None => (None, DiscoveryOutcome::AlreadyMember),
+        Some(peer_options) => {
+            let peers = PeerClient::new(local_node.id, peer_options.server.security().clone(), runtimes);
+            let discovery = Discovery::new(local_node.clone(), identity.clone(), disk.clone(), options.data_dir.clone(), peers.clone());
+            let handlers = PeerHandlers::new(discovery, peers, disk_space.clone());
+            peer_options.server.set_handlers(handlers.clone());
+            handlers.discovery.ensure_not_duplicate(&peer_options.join).await?;
+            let discovery_outcome = handlers.discovery.discover(&peer_options.join, peer_options.bootstrap_expect, new_cluster_id).await?;
+            (Some(handlers), discovery_outcome)
         }
     };
-    let founders = match (&belongs, &switchboard) {
-        (Belongs::Founder(founders), _) => founders.clone(),
-        // A node that is alone founds its cluster by itself.
-        (_, None) => vec![me.clone()],
+    let initial_voters = match (&discovery_outcome, &handlers) {
+        (DiscoveryOutcome::Coordinator(initial_voters), _) => initial_voters.clone(),
+        // A standalone node is the only initial voter of its cluster.
+        (_, None) => vec![local_node.clone()],
         _ => Vec::new(),
     };
     let syncer = Syncer::start();
     let metrics = Metrics::new(syncer.metrics().clone());
-    let cluster_id = switchboard.as_ref().map_or(identity.cluster, |s| s.introduction.cluster()).expect("it belongs to a cluster now");
+    let cluster_id =
+        handlers.as_ref().map_or(identity.cluster, |s| s.discovery.cluster()).expect("node belongs to a cluster after discovery");
     let health = Arc::new(Health::new());
-    let watchdog = Watchdog::new(options.data_dir.clone(), health.clone(), metrics.disk_waited_seconds.clone());
-    if let Some(watched) = watched {
-        watchdog.watch(watched).map_err(|e| storage::Error::io("start the threads for", &options.data_dir, e))?;
+    let watchdog = DiskWatchdog::new(options.data_dir.clone(), health.clone(), metrics.disk_stall_seconds.clone());
+    if let Some(monitored_fs) = monitored_fs {
+        watchdog.spawn(monitored_fs).map_err(|e| storage::Error::io("start threads for", &options.data_dir, e))?;
     }
-    let shared = Arc::new(Shared {
-        room,
-        merge_room: MergeRoom::new(RESERVE_BYTES),
-        memtables: Memtables::new(options.memtable_bytes, options.flush_bytes as u64, metrics.memtable_bytes.clone()),
-        permits: Arc::new(Permits::new(cores())),
+    let node_ctx = Arc::new(NodeContext {
+        disk_space,
+        compaction_budget: CompactionBudget::new(RESERVE_BYTES),
+        write_buffer_manager: WriteBufferManager::new(options.memtable_bytes, options.flush_bytes as u64, metrics.memtable_bytes.clone()),
+        job_limiter: Arc::new(JobLimiter::new(core_count())),
         health,
         watchdog,
         syncer,
         metrics,
-        me,
-        cluster: cluster_id,
-        switchboard,
-        chance: Mutex::new(chance),
-        known: KnownReplicas::open(disk.clone(), &options.data_dir)?,
+        local_node,
+        cluster_id: cluster_id,
+        peer_handlers: handlers,
+        id_generator: Mutex::new(id_generator),
+        known_replicas: KnownReplicas::open(disk.clone(), &options.data_dir)?,
         options,
         runtime,
     });
-    let metadata = shared.open_metadata(belongs, &founders).await?;
-    shared.refuse_another_cluster(&metadata)?;
-    shared.register(&metadata).await?;
+    let metadata = node_ctx.open_metadata(discovery_outcome, &initial_voters).await?;
+    node_ctx.ensure_same_cluster(&metadata)?;
+    node_ctx.register(&metadata).await?;
 
     let cluster = Arc::new_cyclic(|weak: &Weak<Cluster>| Cluster {
         metadata: metadata.clone(),
-        residents: Residents::default(),
-        forwards: Forwards::default(),
-        peers: shared.peers().cloned(),
-        cutoffs: Cutoffs::new(weak.clone(), SteadyClock::new(shared.options.clock.clone(), metadata.state().time)),
-        metrics: shared.metrics.clone(),
-        max_waiting_bytes: shared.options.max_waiting_bytes,
-        shared: shared.clone(),
-        handed_over: Mutex::default(),
+        replica_manager: ReplicaManager::default(),
+        routing: RoutingState::default(),
+        peers: node_ctx.peers().cloned(),
+        retention: RetentionController::new(
+            weak.clone(),
+            SteadyClock::new(node_ctx.options.clock.clone(), metadata.state().persisted_time),
+        ),
+        metrics: node_ctx.metrics.clone(),
+        max_waiting_bytes: node_ctx.options.max_waiting_bytes,
+        context: node_ctx.clone(),
+        leadership_transferred_at: Mutex::default(),
         runtime: Mutex::new(None),
     });
-    if let Some(switchboard) = &shared.switchboard {
-        switchboard.connect_cluster(&cluster);
+    if let Some(handlers) = &node_ctx.peer_handlers {
+        handlers.register_cluster(&cluster);
     }
-    cluster.remove_departed();
-    cluster.open_placed().await;
-    tokio::spawn(residents::keep(Arc::downgrade(&cluster)));
-    tokio::spawn(split::keep(Arc::downgrade(&cluster)));
-    if shared.switchboard.is_some() {
-        tokio::spawn(members::keep(Arc::downgrade(&cluster)));
-        tokio::spawn(places::keep(Arc::downgrade(&cluster)));
-        tokio::spawn(dead_leaders::watch(Arc::downgrade(&cluster)));
-        cluster.wait_for_leaders(LEADERS_TIMEOUT).await;
+    cluster.delete_tombstoned_replicas();
+    cluster.open_assigned_replicas().await;
+    tokio::spawn(residents::run_replica_controller(Arc::downgrade(&cluster)));
+    tokio::spawn(split::run(Arc::downgrade(&cluster)));
+    if node_ctx.peer_handlers.is_some() {
+        tokio::spawn(members::run(Arc::downgrade(&cluster)));
+        tokio::spawn(places::run(Arc::downgrade(&cluster)));
+        tokio::spawn(dead_leaders::run(Arc::downgrade(&cluster)));
+        cluster.wait_for_leaders(LEADER_WAIT_TIMEOUT).await;
     } else {
-        match cluster.cutoffs.advance(None).await {
-            // On a full disk what is kept can be read all the same.
-            Err(error) if error.kind() == ErrorKind::TryAgain => tracing::warn!(%error, "retention does not move on yet"),
-            advanced => advanced?,
+        match cluster.retention.advance(None).await {
+            // Start even if the disk is full, so that existing data can be read.
+            Err(error) if error.kind() == ErrorKind::Unavailable => tracing::warn!(%error, "failed to advance retention cutoffs"),
+            result => result?,
         }
     }
-    tokio::spawn(cluster.cutoffs.clone().keep_moving());
+    tokio::spawn(cluster.retention.clone().run());
     tracing::info!(
-        node = shared.me.name,
-        id = %shared.me.id,
-        incarnation = shared.me.incarnation,
-        shards = cluster.residents.all().len(),
-        "the node's groups are open"
+        node = node_ctx.local_node.name,
+        id = %node_ctx.local_node.id,
+        incarnation = node_ctx.local_node.incarnation,
+        shards = cluster.replica_manager.all().len(),
+        "raft groups opened"
     );
     Ok(cluster)
 }
 
-fn this_node(options: &ClusterOptions, identity: &Identity) -> NodeInfo {
+fn local_node_info(options: &ClusterOptions, identity: &Identity) -> NodeInfo {
     let (roles, http, rpc) = match &options.peers {
         None => (Roles::ALL, String::new(), String::new()),
-        Some(with) => (with.roles, with.http.clone(), with.rpc.clone()),
+        Some(peer_options) => (peer_options.roles, peer_options.http.clone(), peer_options.rpc.clone()),
     };
     NodeInfo {
-        given_up: false,
+        is_removed: false,
         id: identity.node,
         name: options.node.clone(),
         roles,

@@ -1,94 +1,107 @@
-//! A shard's second thread: its files become fewer, and are read through for damage meanwhile.
+//! A shard's compaction thread, which also scrubs files for corruption.
 
 use std::time::Duration;
 
 use crossbeam::channel::Receiver;
 use model::{LogIndex, TableId};
-use storage::Scrub;
-use storage::compaction::Eagerness;
-use storage::entry::Outcome;
+use storage::Scrubber;
+use storage::compaction::CompactionMode;
+use storage::entry::ApplyOutcome;
 use tokio::time::Instant;
 
-use super::{Ask, Chore, LOOK_EVERY, Retry, Unapplied, Work, tell, written};
+use super::{Backoff, MaintenanceContext, MaintenanceJob, MaintenanceRequest, POLL_INTERVAL, PendingEdit, edit_size, notify_waiters};
 use crate::{Error, Result};
 
-/// A day that has got no file for so long, or up to twice as long, is at rest. One that is written to gets one every ten minutes.
-const REST: Duration = Duration::from_secs(3600);
+/// A day partition that has received no file for this long, or up to twice as long, is idle. An
+/// active one receives a file every ten minutes.
+const IDLE_AFTER: Duration = Duration::from_secs(3600);
 
-/// How far the files reached a while ago. No time of day is asked: devices write any day at any time.
-struct Rest {
-    noted: (Instant, LogIndex),
-    before: Option<LogIndex>,
+/// Tracks the flushed index of a while ago. Wall-clock time is not used, because devices may write
+/// to any day at any time.
+struct IdleTracker {
+    checkpoint: (Instant, LogIndex),
+    idle_index: Option<LogIndex>,
 }
 
-impl Rest {
-    /// For merges that nobody asks for, now that the files reach to `flushed`.
-    fn eagerness(&mut self, now: Instant, flushed: LogIndex) -> Eagerness {
-        if now >= self.noted.0 + REST {
-            self.before = Some(std::mem::replace(&mut self.noted, (now, flushed)).1);
+impl IdleTracker {
+    /// Returns the eagerness for background compactions, given the current flushed index.
+    fn eagerness(&mut self, now: Instant, flushed: LogIndex) -> CompactionMode {
+        if now >= self.checkpoint.0 + IDLE_AFTER {
+            self.idle_index = Some(std::mem::replace(&mut self.checkpoint, (now, flushed)).1);
         }
-        self.before.map_or(Eagerness::WhenItPays, |since| Eagerness::AlsoDaysAtRest { since })
+        self.idle_index.map_or(CompactionMode::Incremental, |since| CompactionMode::IncludeIdleDays { since })
     }
 }
 
-impl Work {
-    /// Compacts until it is told to end.
-    pub(super) fn compact_until(&self, asks: &Receiver<Ask>) {
-        let mut retry: Option<Retry> = None;
-        let (mut scrub, mut scrubbed) = (Scrub::default(), Instant::now());
-        let mut unapplied = None;
+impl MaintenanceContext {
+    /// Runs the compaction loop until it is stopped.
+    pub(super) fn run_compaction_loop(&self, requests: &Receiver<MaintenanceRequest>) {
+        let mut backoff: Option<Backoff> = None;
+        let (mut scrub, mut last_scrub) = (Scrubber::default(), Instant::now());
+        let mut pending_edit = None;
         let flushed = || self.replica.store().flushed().0.map_or(LogIndex(0), |(_, index)| index);
-        let mut rest = Rest { noted: (Instant::now(), flushed()), before: None };
-        while let Some(now) = self.wait(asks, retry.map_or(LOOK_EVERY * 12, |retry| retry.pause)) {
-            let since = std::mem::replace(&mut scrubbed, Instant::now()).elapsed();
-            self.replica.metrics().scrubbed_bytes.inc_by(scrub.step(self.replica.store(), since));
-            let mut failed = None;
+        let mut idle_tracker = IdleTracker { checkpoint: (Instant::now(), flushed()), idle_index: None };
+        while let Some(waiters) = self.wait_for_requests(requests, backoff.map_or(POLL_INTERVAL * 12, |backoff| backoff.delay)) {
+            let elapsed = std::mem::replace(&mut last_scrub, Instant::now()).elapsed();
+            self.replica.metrics().scrubbed_bytes.inc_by(scrub.step(self.replica.store(), elapsed));
+            let mut next_backoff = None;
             if !self.replica.raft().is_leader() {
-                unapplied = None;
-                tell(now, &Err(self.replica.not_here()));
-                retry = None;
+                pending_edit = None;
+                notify_waiters(waiters, &Err(self.replica.not_leader_error()));
+                backoff = None;
                 continue;
             }
-            for (table, done) in now {
+            for (table, result_tx) in waiters {
                 let upto = flushed();
-                // Files of a table that this node has not heard of yet would be left as they are.
+                // Refresh first: the files of a table that this node does not know yet would be
+                // skipped.
                 let result = self
                     .wait_for(self.metadata.refresh())
-                    .and_then(|()| self.compact(table, Eagerness::UntilEachRowStandsOnce { upto }, &mut unapplied, || !done.is_closed()));
-                failed = failed.or(result.as_ref().err().map(|error| self.failed(Chore::Compact, error, retry)));
-                let _ = done.send(result);
+                    .and_then(|()| self.compact(table, CompactionMode::Full { up_to: upto }, &mut pending_edit, || !result_tx.is_closed()));
+                next_backoff =
+                    next_backoff.or(result.as_ref().err().map(|error| self.record_failure(MaintenanceJob::Compact, error, backoff)));
+                let _ = result_tx.send(result);
             }
-            // Who asks meanwhile does not wait until nothing pays any more.
-            if let Err(error) = self.compact(None, rest.eagerness(Instant::now(), flushed()), &mut unapplied, || asks.is_empty()) {
-                failed = Some(self.failed(Chore::Compact, &error, retry));
+            // Interrupt background compaction as soon as a request arrives.
+            if let Err(error) =
+                self.compact(None, idle_tracker.eagerness(Instant::now(), flushed()), &mut pending_edit, || requests.is_empty())
+            {
+                next_backoff = Some(self.record_failure(MaintenanceJob::Compact, &error, backoff));
             }
-            retry = failed;
+            backoff = next_backoff;
         }
     }
 
-    /// Compacts until there is nothing left to do, or, after any step, until it is not to go on.
-    fn compact(&self, table: Option<TableId>, eagerness: Eagerness, unapplied: &mut Unapplied, goes_on: impl Fn() -> bool) -> Result<()> {
+    /// Compacts until there is nothing left to do, or until `should_continue` returns `false` after
+    /// a step.
+    fn compact(
+        &self,
+        table: Option<TableId>,
+        eagerness: CompactionMode,
+        pending_edit: &mut PendingEdit,
+        should_continue: impl Fn() -> bool,
+    ) -> Result<()> {
         loop {
-            self.replica.refuse_if_stopped()?;
-            let permit = self.permit(Chore::Compact)?;
-            self.replica.store().recall(&self.catalog(), &self.stopped);
+            self.replica.ensure_running()?;
+            let permit = self.acquire_permit(MaintenanceJob::Compact)?;
+            self.replica.store().load_last_cache(&self.catalog(), &self.cancelled);
             if self.is_stopping() {
                 return Err(Error::ShuttingDown);
             }
             let started = Instant::now();
-            let edit = self.take_unapplied(unapplied, || self.replica.store().compact(&self.catalog(), table, eagerness));
+            let edit = self.reuse_or_build_edit(pending_edit, || self.replica.store().compact(&self.catalog(), table, eagerness));
             drop(permit);
             let edit = edit.map_err(|error| if self.is_stopping() { Error::ShuttingDown } else { error.into() })?;
             let Some(edit) = edit else { return Ok(()) };
-            let (rows, bytes) = written(&edit);
-            if self.propose_edit(edit, unapplied)? == Outcome::Ignored {
-                tracing::debug!(group = self.replica.name(), "a compaction came too late: an input is gone");
+            let (rows, bytes) = edit_size(&edit);
+            if self.propose_edit(edit, pending_edit)? == ApplyOutcome::Ignored {
+                tracing::debug!(group = self.replica.name(), "discarding compaction: an input file was removed");
             }
             let metrics = self.replica.metrics();
             metrics.compaction_seconds.observe(started.elapsed().as_secs_f64());
             metrics.compaction_rows.inc_by(rows);
             metrics.compaction_bytes.inc_by(bytes);
-            if !goes_on() {
+            if !should_continue() {
                 return Ok(());
             }
         }
@@ -100,11 +113,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_was_flushed_an_hour_ago_is_at_rest() {
+    fn only_data_flushed_an_hour_ago_is_idle() {
         let start = Instant::now();
-        let mut rest = Rest { noted: (start, LogIndex(0)), before: None };
-        let mut after = |minutes| rest.eagerness(start + Duration::from_secs(60 * minutes), LogIndex(minutes));
-        assert_eq!(after(59), Eagerness::WhenItPays);
-        assert_eq!([60, 119, 120].map(after), [0, 0, 60].map(|since| Eagerness::AlsoDaysAtRest { since: LogIndex(since) }));
+        let mut idle_tracker = IdleTracker { checkpoint: (start, LogIndex(0)), idle_index: None };
+        let mut after = |minutes| idle_tracker.eagerness(start + Duration::from_secs(60 * minutes), LogIndex(minutes));
+        assert_eq!(after(59), CompactionMode::Incremental);
+        assert_eq!([60, 119, 120].map(after), [0, 0, 60].map(|since| CompactionMode::IncludeIdleDays { since: LogIndex(since) }));
     }
 }

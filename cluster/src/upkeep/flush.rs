@@ -1,346 +1,376 @@
-//! A shard's first thread: its memtables become files, and what these cover of its log is let go of.
+//! A shard's flush thread: writes memtables to files and purges the log that those files cover.
 //!
-//! It does what else must not wait for a compaction, too: looks for files that this replica lacks or has damaged, and tells the shard
-//! what the metadata group has decided. Where the replica follows, little more than that is left.
+//! It also performs the other work that must not wait behind a compaction: fetching missing files,
+//! repairing corrupt ones, and proposing committed metadata changes to the shard. On a follower,
+//! little else remains to do.
 
 use std::time::Duration;
 
 use crossbeam::channel::{Receiver, Sender};
 use model::{Catalog, Epoch, LogIndex, NodeId, TableId};
 use openraft::async_runtime::WatchReceiver;
-use storage::Adopted;
-use storage::entry::{Entry, Outcome};
+use storage::CatchUpResult;
+use storage::entry::{ApplyOutcome, Entry};
 use tokio::time::Instant;
 
-use super::repair::Repairs;
-use super::{Ask, Chore, Done, LOOK_EVERY, RETRY_FIRST, RETRY_LONGEST, Retry, Unapplied, Work, tell, written};
-use crate::files::{self, Lacks};
-use crate::metadata::State;
+use super::repair::FileRepairer;
+use super::{
+    Backoff, MAX_RETRY_DELAY, MIN_RETRY_DELAY, MaintenanceContext, MaintenanceJob, MaintenanceRequest, POLL_INTERVAL, PendingEdit,
+    ResultSender, edit_size, notify_waiters,
+};
+use crate::files::{self, MissingData};
+use crate::metadata::ClusterState;
 use crate::{Error, Result, group};
 
-/// Points do not stay in memory alone for longer than this.
-const SEAL_AFTER: Duration = Duration::from_secs(600);
-/// A log that is sealed for its length and not let go of all the same is sealed again once it has grown by this part of that length.
-const SEAL_AGAIN_PART: u64 = 4;
-/// How long to wait for openraft to take note of a flush before the log is let go.
-const NOTE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum time for which points stay unflushed.
+const MAX_UNFLUSHED_AGE: Duration = Duration::from_secs(600);
+/// If a seal triggered by log size does not shrink the log, the next one waits until the log has
+/// grown by the threshold divided by this value.
+const RESEAL_GROWTH_DIVISOR: u64 = 4;
+/// Time to wait for openraft to register a flush as a snapshot before the log is purged.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The thread, and what it remembers from one round to the next.
-pub(super) struct Flushing {
-    work: Work,
-    repairs: Repairs,
-    /// Who led when the log was last told.
-    led_by: Option<NodeId>,
-    lacks: Option<Lacking>,
-    /// What was made in the place of files that nobody has.
-    anew: Unapplied,
-    /// What was made of memtables.
-    unapplied: Unapplied,
-    /// The versions of shard map and catalog that the shard was told of last.
-    told: Option<(Option<Epoch>, u64)>,
-    /// Since when rows may have been in memory alone.
+/// The state of the flush thread between rounds.
+pub(super) struct FlushWorker {
+    context: MaintenanceContext,
+    repairer: FileRepairer,
+    /// The leader that was last logged.
+    logged_leader: Option<NodeId>,
+    fetch_backoff: Option<FetchBackoff>,
+    /// The pending edit that replaces files which no replica has.
+    pending_rebuild: PendingEdit,
+    /// The pending edit of a memtable flush.
+    pending_edit: PendingEdit,
+    /// The shard map epoch and catalog version last propagated to the shard.
+    propagated_versions: Option<(Option<Epoch>, u64)>,
+    /// The time since which rows may have been unflushed.
     unflushed_since: Option<Instant>,
-    /// The log's bytes when it was last sealed for its length, or the fewest since.
-    sealed_at: u64,
-    /// After the last flush, which has failed.
-    retry: Option<Retry>,
+    /// The log size at the last seal triggered by size, or the smallest size since.
+    log_bytes_at_seal: u64,
+    /// The backoff state, if the last flush failed.
+    backoff: Option<Backoff>,
 }
 
-/// A replica that lacks files: when it looks for them again, and how long it waits until then.
-struct Lacking {
-    pause: Duration,
-    until: Instant,
+/// The backoff state for fetching missing files.
+struct FetchBackoff {
+    delay: Duration,
+    next_attempt: Instant,
 }
 
-impl Flushing {
-    pub(super) fn new(work: Work) -> Flushing {
-        Flushing {
-            repairs: Repairs::new(work.replica.clone(), work.peers.clone(), work.runtime.clone()),
-            work,
-            led_by: None,
-            lacks: None,
-            anew: None,
-            unapplied: None,
-            told: None,
+impl FlushWorker {
+    pub(super) fn new(context: MaintenanceContext) -> FlushWorker {
+        FlushWorker {
+            repairer: FileRepairer::new(context.replica.clone(), context.peers.clone(), context.runtime.clone()),
+            context,
+            logged_leader: None,
+            fetch_backoff: None,
+            pending_rebuild: None,
+            pending_edit: None,
+            propagated_versions: None,
             unflushed_since: None,
-            sealed_at: 0,
-            retry: None,
+            log_bytes_at_seal: 0,
+            backoff: None,
         }
     }
 
-    /// Goes round until it is told to end.
-    pub(super) fn run(mut self, asks: &Receiver<Ask>, after_flush: &Sender<Ask>) {
-        while let Some(now) = self.work.wait(asks, self.pause()) {
-            self.make_room();
-            self.repairs.look();
-            self.tell_who_leads();
-            self.look_for_files(!now.is_empty());
-            if !self.work.replica.raft().is_leader() {
-                self.follow();
+    /// Runs the flush loop until it is stopped.
+    pub(super) fn run(mut self, requests: &Receiver<MaintenanceRequest>, compaction_tx: &Sender<MaintenanceRequest>) {
+        while let Some(waiters) = self.context.wait_for_requests(requests, self.next_delay()) {
+            self.free_disk_space();
+            self.repairer.poll();
+            self.log_leader_change();
+            self.fetch_missing_files(!waiters.is_empty());
+            if !self.context.replica.raft().is_leader() {
+                self.run_follower_round();
             }
-            if !self.work.replica.raft().is_leader() {
-                tell(now, &Err(self.work.replica.not_here()));
+            if !self.context.replica.raft().is_leader() {
+                notify_waiters(waiters, &Err(self.context.replica.not_leader_error()));
                 continue;
             }
-            if self.told.is_none() {
-                // It has just begun to lead: until the other thread has read the newest rows, `latest` reads all.
-                let _ = after_flush.try_send(Ask::Look);
+            if self.propagated_versions.is_none() {
+                // The replica has just become leader. Wake the compaction thread to load the
+                // last-value cache, without which `latest` scans everything.
+                let _ = compaction_tx.try_send(MaintenanceRequest::Poll);
             }
-            self.tell_what_is_new();
-            let seal = self.must_seal(&now);
-            let done = self.work.flush(seal, &mut self.unapplied);
-            self.retry = match &done {
+            self.propagate_metadata();
+            let seal = self.should_seal(&waiters);
+            let result = self.context.flush(seal, &mut self.pending_edit);
+            self.backoff = match &result {
                 Ok(flushed) => {
                     if *flushed {
                         self.unflushed_since = None;
-                        let _ = after_flush.try_send(Ask::Look);
+                        let _ = compaction_tx.try_send(MaintenanceRequest::Poll);
                     }
                     None
                 }
-                Err(error) => Some(self.work.failed(Chore::Flush, error, self.retry)),
+                Err(error) => Some(self.context.record_failure(MaintenanceJob::Flush, error, self.backoff)),
             };
-            tell(now, &done.map(|_| ()));
+            notify_waiters(waiters, &result.map(|_| ()));
         }
     }
 
-    /// How long it may wait for something to do.
-    fn pause(&self) -> Duration {
-        let lacks = self.lacks.as_ref().map(|lacks| lacks.until.saturating_duration_since(Instant::now()));
-        self.retry.map(|retry| retry.pause).into_iter().chain(lacks).min().unwrap_or(LOOK_EVERY)
+    /// Returns the maximum time to wait for a request before the next round.
+    fn next_delay(&self) -> Duration {
+        let fetch_backoff =
+            self.fetch_backoff.as_ref().map(|fetch_backoff| fetch_backoff.next_attempt.saturating_duration_since(Instant::now()));
+        self.backoff.map(|backoff| backoff.delay).into_iter().chain(fetch_backoff).min().unwrap_or(POLL_INTERVAL)
     }
 
-    /// Has the log give up its spares where writes are refused for lack of room, or soon will be, or a flush has found none.
-    fn make_room(&self) {
-        let replica = &self.work.replica;
-        if !replica.room().is_ample() || replica.refuse_if_flushes_fail().is_err() {
-            replica.log().give_up_spares();
+    /// Releases the log's segment pool if the disk is full or nearly so, or if a flush has run out
+    /// of space.
+    fn free_disk_space(&self) {
+        let replica = &self.context.replica;
+        if !replica.disk_space().has_ample_space() || replica.ensure_flushes_have_space().is_err() {
+            replica.log().release_segment_pool();
         }
     }
 
-    /// Says in the log who leads the shard now, and when nobody does: for a moment while another is elected, else until a majority is back.
-    fn tell_who_leads(&mut self) {
-        if self.work.peers.is_none() {
+    /// Logs changes of the shard's leader. A shard is leaderless briefly during an election, or
+    /// until a quorum is available again.
+    fn log_leader_change(&mut self) {
+        if self.context.peers.is_none() {
             return;
         }
-        let group = self.work.replica.name();
-        let leader = self.work.replica.leader().filter(|_| !self.work.replica.is_cut_off());
-        if self.led_by == leader {
+        let group = self.context.replica.name();
+        let leader = self.context.replica.leader().filter(|_| !self.context.replica.is_partitioned());
+        if self.logged_leader == leader {
             return;
         }
-        self.led_by = leader;
-        let state = self.work.metadata.state();
+        self.logged_leader = leader;
+        let state = self.context.metadata.state();
         match leader {
             Some(node) => {
-                tracing::info!(group, node = state.nodes.get(&node).map(|node| &*node.name), "the group has a leader")
+                tracing::info!(group, node = state.nodes.get(&node).map(|node| &*node.name), "group has a leader")
             }
             None => tracing::warn!(
                 group,
-                "nobody leads, so it can be neither written nor read: one is elected once a majority of its replicas answers"
+                "group has no leader and is unavailable for reads and writes until a quorum of its replicas is reachable"
             ),
         }
     }
 
-    /// Looks for the files that this replica missed when their edits were applied, if there are any: at once where somebody waits, else
-    /// with growing pauses. Each look asks others for all that a snapshot tells.
-    fn look_for_files(&mut self, at_once: bool) {
-        let store = self.work.replica.store();
-        let is_behind = || store.stats().behind > 0;
-        if is_behind() && self.lacks.as_ref().is_some_and(|lacks| !at_once && Instant::now() < lacks.until) {
+    /// Fetches any files that this replica missed when their edits were applied: immediately if a
+    /// caller is waiting, otherwise with exponential backoff, because each attempt requests full
+    /// snapshots from peers.
+    fn fetch_missing_files(&mut self, immediately: bool) {
+        let store = self.context.replica.store();
+        let is_behind = || store.stats().edits_behind > 0;
+        if is_behind()
+            && self.fetch_backoff.as_ref().is_some_and(|fetch_backoff| !immediately && Instant::now() < fetch_backoff.next_attempt)
+        {
             return;
         }
-        let caught_up = if is_behind() { self.work.catch_up(&mut self.anew) } else { Ok(Lacks::Nothing) };
-        // One that has its leader's files must take entries, whatever it holds: they are what brings these into effect.
-        self.work.replica.note_lack(caught_up.is_err());
-        let group = self.work.replica.name();
+        let caught_up = if is_behind() { self.context.catch_up(&mut self.pending_rebuild) } else { Ok(MissingData::Nothing) };
+        // A replica that has its leader's files must accept entries regardless of memory use,
+        // because those entries put the files into effect.
+        self.context.replica.set_missing_files(caught_up.is_err());
+        let group = self.context.replica.name();
         match caught_up {
-            Ok(Lacks::Nothing | Lacks::Entries) => {}
-            Ok(Lacks::Files) => tracing::warn!(group, "this replica lacks files that nobody has; it is looked at again"),
-            Err(error) => tracing::warn!(group, %error, "this replica lacks files and could not get them; it is tried again"),
+            Ok(MissingData::Nothing | MissingData::Entries) => {}
+            Ok(MissingData::Files) => tracing::warn!(group, "replica is missing files that no peer has; will retry"),
+            Err(error) => tracing::warn!(group, %error, "failed to fetch missing files; will retry"),
         }
-        self.lacks = is_behind().then(|| {
-            let pause = self.lacks.as_ref().map_or(RETRY_FIRST, |lacks| (lacks.pause * 2).min(RETRY_LONGEST));
-            Lacking { pause, until: Instant::now() + pause }
+        self.fetch_backoff = is_behind().then(|| {
+            let delay = self.fetch_backoff.as_ref().map_or(MIN_RETRY_DELAY, |fetch_backoff| (fetch_backoff.delay * 2).min(MAX_RETRY_DELAY));
+            FetchBackoff { delay, next_attempt: Instant::now() + delay }
         });
     }
 
-    /// Forgets what only a leader needs, and lets go of what a replica that follows needs no longer.
-    fn follow(&mut self) {
-        self.retry = None;
+    /// Clears leader-only state and releases the files and log that a follower no longer needs.
+    fn run_follower_round(&mut self) {
+        self.backoff = None;
         self.unflushed_since = None;
-        self.told = None;
-        self.unapplied = None;
-        if let Err(error) = self.work.follow(self.lacks.is_some()) {
-            tracing::warn!(group = self.work.replica.name(), %error, "what is no longer needed was not let go of");
+        self.propagated_versions = None;
+        self.pending_edit = None;
+        if let Err(error) = self.context.maintain_follower(self.fetch_backoff.is_some()) {
+            tracing::warn!(group = self.context.replica.name(), %error, "failed to release obsolete files or log");
         }
     }
 
-    /// Has the shard told what was decided since it was told last.
-    fn tell_what_is_new(&mut self) {
-        let state = self.work.metadata.state().clone();
-        let decided = Some((state.shards.as_ref().map(|map| map.epoch), state.catalog.version));
-        if self.told == decided {
+    /// Proposes the metadata changes committed since the last call.
+    fn propagate_metadata(&mut self) {
+        let state = self.context.metadata.state().clone();
+        let versions = Some((state.shards.as_ref().map(|map| map.epoch), state.catalog.version));
+        if self.propagated_versions == versions {
             return;
         }
-        match self.work.tell_what_was_decided(&state) {
-            Ok(()) => self.told = decided,
+        match self.context.propose_missed_changes(&state) {
+            Ok(()) => self.propagated_versions = versions,
             Err(error) => {
-                tracing::warn!(group = self.work.replica.name(), %error, "could not drop rows that are forgotten or too old; tried again")
+                tracing::warn!(group = self.context.replica.name(), %error, "failed to drop expired rows or rows of dropped tables; will retry")
             }
         }
     }
 
-    /// Whether to seal in this round; takes note of it.
-    fn must_seal(&mut self, asked: &[(Option<TableId>, Done)]) -> bool {
-        let (store, log_bytes) = (self.work.replica.store(), self.work.replica.log().bytes());
+    /// Returns whether to seal in this round, and updates the state on which that decision is
+    /// based.
+    fn should_seal(&mut self, waiters: &[(Option<TableId>, ResultSender)]) -> bool {
+        let (store, log_bytes) = (self.context.replica.store(), self.context.replica.log().bytes());
         let has_unflushed = store.has_unflushed(None);
         if !has_unflushed {
             self.unflushed_since = None;
         }
         let since = *self.unflushed_since.get_or_insert_with(Instant::now);
-        self.sealed_at = log_bytes.min(self.sealed_at);
-        let signs = Signs {
-            is_asked_for: asked.iter().any(|(table, _)| store.has_unflushed(*table)) || self.work.replica.wants_seal(),
+        self.log_bytes_at_seal = log_bytes.min(self.log_bytes_at_seal);
+        let inputs = SealInputs {
+            is_requested: waiters.iter().any(|(table, _)| store.has_unflushed(*table)) || self.context.replica.should_seal(),
             unflushed_for: has_unflushed.then(|| since.elapsed()),
             log_bytes,
-            sealed_at: self.sealed_at,
-            seal_log_bytes: self.work.seal_log_bytes,
-            is_stuck: self.retry.is_some() || self.lacks.is_some(),
+            log_bytes_at_seal: self.log_bytes_at_seal,
+            seal_log_bytes: self.context.seal_log_bytes,
+            is_blocked: self.backoff.is_some() || self.fetch_backoff.is_some(),
         };
-        let is_due = is_seal_due(&signs);
-        if is_due && signs.is_log_long() {
-            self.sealed_at = log_bytes;
+        let is_due = is_seal_due(&inputs);
+        if is_due && inputs.is_log_long() {
+            self.log_bytes_at_seal = log_bytes;
         }
         is_due
     }
 }
 
-/// What speaks for a seal, and what against it.
+/// The inputs to the decision whether to seal.
 #[derive(Clone, Copy, Debug)]
-struct Signs {
-    /// Somebody waits until rows are in files, or a memtable is full.
-    is_asked_for: bool,
-    /// How long rows have been in memory alone; `None`: there are none.
+struct SealInputs {
+    /// Whether a caller is waiting for a flush, or the memtable is full.
+    is_requested: bool,
+    /// The time for which rows have been unflushed; `None` if there are none.
     unflushed_for: Option<Duration>,
     log_bytes: u64,
-    /// As of [`Flushing`].
-    sealed_at: u64,
-    /// A log is long from here on.
+    /// See [`FlushWorker`].
+    log_bytes_at_seal: u64,
+    /// The log size that triggers a seal.
     seal_log_bytes: u64,
-    /// The last flush has failed, or cannot be: files are lacking.
-    is_stuck: bool,
+    /// Whether the last flush failed, or flushing is blocked by missing files.
+    is_blocked: bool,
 }
 
-impl Signs {
-    /// Each seal wakes the thread: one that makes the log no shorter must not bring the next.
+impl SealInputs {
+    /// Returns whether the log size calls for a seal. Every seal wakes the thread, so one that does
+    /// not shrink the log must not trigger the next.
     fn is_log_long(&self) -> bool {
-        self.log_bytes >= self.seal_log_bytes.max(self.sealed_at + self.seal_log_bytes / SEAL_AGAIN_PART)
+        self.log_bytes >= self.seal_log_bytes.max(self.log_bytes_at_seal + self.seal_log_bytes / RESEAL_GROWTH_DIVISOR)
     }
 }
 
-/// Whether to seal now.
-fn is_seal_due(signs: &Signs) -> bool {
-    let is_time = signs.unflushed_for.is_some_and(|unflushed_for| unflushed_for >= SEAL_AFTER) || signs.is_log_long();
-    // While flushes fail, what is due is sealed already: another seal would only make the log longer.
-    signs.is_asked_for || (is_time && !signs.is_stuck)
+/// Returns whether to seal now.
+fn is_seal_due(inputs: &SealInputs) -> bool {
+    let is_overdue = inputs.unflushed_for.is_some_and(|unflushed_for| unflushed_for >= MAX_UNFLUSHED_AGE) || inputs.is_log_long();
+    // While flushes fail, the overdue rows are already sealed, and another seal would only lengthen
+    // the log.
+    inputs.is_requested || (is_overdue && !inputs.is_blocked)
 }
 
-impl Work {
-    /// Fetches the files that this replica lacks. They may be here and not be in effect yet: then it is tried again when more of the
-    /// log is applied. [`Lacks::Files`]: it has all of its leader's, and that is not enough.
-    fn catch_up(&self, anew: &mut Unapplied) -> Result<Lacks> {
-        let still = |why| Error::NoMajority { shard: self.replica.shard(), what: "has the files that this replica lacks".to_owned(), why };
-        // They may be on this disk, which could not be read when the edit was applied.
+impl MaintenanceContext {
+    /// Fetches the files that this replica is missing.
+    ///
+    /// They may be present but not yet in effect; the attempt is then repeated after more of the
+    /// log is applied. [`MissingData::Files`] means that the replica has all of its leader's files
+    /// and is still missing some.
+    fn catch_up(&self, pending_rebuild: &mut PendingEdit) -> Result<MissingData> {
+        let no_quorum = |reason| Error::NoQuorum {
+            shard: self.replica.shard(),
+            condition: "has the files that this replica is missing".to_owned(),
+            reason,
+        };
+        // The files may be on the local disk, which was unreadable when the edit was applied.
         let store = self.replica.store();
-        if store.adopt(store.snapshot()?)? == Adopted::Whole {
-            return Ok(Lacks::Nothing);
+        if store.catch_up_from_snapshot(store.snapshot()?)? == CatchUpResult::Complete {
+            return Ok(MissingData::Nothing);
         }
-        // Whoever else had them is gone for ever, or there never was anybody. What the log has beyond is applied before: it may bring them.
-        if group::term_led(self.replica.raft()).is_some() && self.replica.log().sole_voter() {
-            return self.write_anew(anew).map(|()| Lacks::Nothing);
+        // No other replica that had the files remains. The rest of the log is applied first, since
+        // it may provide them.
+        if group::leader_term(self.replica.raft()).is_some() && self.replica.log().is_sole_voter() {
+            return self.rebuild_files(pending_rebuild).map(|()| MissingData::Nothing);
         }
-        let Some(peers) = &self.peers else { return Err(still("they cannot be read here".to_owned())) };
+        let Some(peers) = &self.peers else { return Err(no_quorum("they cannot be read locally".to_owned())) };
         let leader = self.replica.leader().filter(|node| *node != peers.me());
-        // A leader that lacks files asks those who may have them.
+        // Try the leader first and then the other voters. A leader with missing files has only
+        // those.
         let members = self.replica.raft().voter_ids().map(NodeId).filter(|node| *node != peers.me() && Some(*node) != leader);
-        let (mut last, mut has_leaders) = (None, false);
+        let (mut last_error, mut has_leader_files) = (None, false);
         for node in leader.into_iter().chain(members) {
-            match self.wait_for(files::heal(&self.replica, peers, node)) {
-                Ok(Lacks::Files) => has_leaders |= Some(node) == leader,
-                Ok(lacks) => return Ok(lacks),
-                Err(error) => last = Some(error),
+            match self.wait_for(files::fetch_missing_files(&self.replica, peers, node)) {
+                Ok(MissingData::Files) => has_leader_files |= Some(node) == leader,
+                Ok(missing) => return Ok(missing),
+                Err(error) => last_error = Some(error),
             }
         }
-        if has_leaders {
-            return Ok(Lacks::Files);
+        if has_leader_files {
+            return Ok(MissingData::Files);
         }
-        Err(still(last.map_or_else(|| "nobody has all of them".to_owned(), |error| error.to_string())))
+        Err(no_quorum(last_error.map_or_else(|| "no replica has all of them".to_owned(), |error| error.to_string())))
     }
 
-    /// Makes files of the rows that are here in the place of those that nobody has.
-    fn write_anew(&self, unapplied: &mut Unapplied) -> Result<()> {
+    /// Rebuilds files that no replica has from the rows available locally.
+    fn rebuild_files(&self, pending_edit: &mut PendingEdit) -> Result<()> {
         let store = self.replica.store();
-        let make = || store.write_anew(&self.catalog());
+        let build_edit = || store.rebuild_lost_files(&self.catalog());
         loop {
-            let mut edit = self.take_unapplied(unapplied, make);
+            let mut edit = self.reuse_or_build_edit(pending_edit, build_edit);
             if matches!(&edit, Err(storage::Error::StaleSchema { .. })) {
                 self.wait_for(self.metadata.refresh())?;
-                edit = make();
+                edit = build_edit();
             }
             let Some(edit) = edit? else { break };
-            // What was decided meanwhile can have taken some of the files away: then it is looked at anew.
-            self.propose_edit(edit, unapplied)?;
+            // Entries committed meanwhile may have removed some of the files, so the next iteration
+            // checks again.
+            self.propose_edit(edit, pending_edit)?;
         }
-        store.adopt(store.snapshot()?)?;
+        store.catch_up_from_snapshot(store.snapshot()?)?;
         Ok(())
     }
 
-    /// What a replica that does not lead does: saves its manifest, removes files that nothing names, which may be the room that it
-    /// lacks for others, and lets go of its log.
-    fn follow(&self, lacks_files: bool) -> Result<()> {
-        self.replica.refuse_if_stopped()?;
-        self.replica.store().tidy()?;
-        if !lacks_files {
-            self.let_go_of_log();
+    /// Performs a follower's maintenance: saves the manifest, deletes unreferenced files, whose
+    /// space may be needed for new ones, and purges the log.
+    fn maintain_follower(&self, is_missing_files: bool) -> Result<()> {
+        self.replica.ensure_running()?;
+        self.replica.store().checkpoint()?;
+        if !is_missing_files {
+            self.purge_log();
         }
         Ok(())
     }
 
-    /// Seals if asked to, turns all sealed memtables into files, and lets go of the log that files cover. Whether there was any memtable.
-    fn flush(&self, seal: bool, unapplied: &mut Unapplied) -> Result<bool> {
-        self.replica.refuse_if_stopped()?;
-        let flushed = self.write_files(seal, unapplied);
-        // Also after a failure, now or before: the log of one memtable may be the room for the files of the next.
-        if self.replica.stopped().is_none() && self.replica.store().stats().behind == 0 {
-            self.let_go_of_log();
+    /// Seals if `seal` is set, flushes all sealed memtables, and purges the log that the files
+    /// cover. Returns whether any memtable was flushed.
+    fn flush(&self, seal: bool, pending_edit: &mut PendingEdit) -> Result<bool> {
+        self.replica.ensure_running()?;
+        let flushed = self.write_files(seal, pending_edit);
+        // Purge even after a failure: the log of one memtable may occupy the space needed for the
+        // files of the next.
+        if self.replica.stop_reason().is_none() && self.replica.store().stats().edits_behind == 0 {
+            self.purge_log();
         }
         flushed
     }
 
-    /// The files of [`flush`](Work::flush).
-    fn write_files(&self, seal: bool, unapplied: &mut Unapplied) -> Result<bool> {
+    /// Writes and commits the files for [`flush`](MaintenanceContext::flush).
+    fn write_files(&self, seal: bool, pending_edit: &mut PendingEdit) -> Result<bool> {
         if seal {
             self.propose(Entry::Seal)?;
         }
         let mut flushed = false;
         loop {
             let started = Instant::now();
-            let kept = unapplied.is_some();
-            let mut make =
-                || self.permit(Chore::Flush).map(|_held| self.take_unapplied(unapplied, || self.replica.store().flush(&self.catalog())));
-            let mut edit = make()?;
+            let is_retry = pending_edit.is_some();
+            let mut build_edit = || {
+                self.acquire_permit(MaintenanceJob::Flush)
+                    .map(|_permit| self.reuse_or_build_edit(pending_edit, || self.replica.store().flush(&self.catalog())))
+            };
+            let mut edit = build_edit()?;
             if matches!(&edit, Err(storage::Error::StaleSchema { .. })) {
-                // Rows of a table, or a column, that was decided a moment ago, elsewhere.
+                // The rows use a table or column that another node has just committed.
                 self.wait_for(self.metadata.refresh())?;
-                edit = make()?;
+                edit = build_edit()?;
             }
-            self.replica.note_flush(!matches!(&edit, Err(storage::Error::DiskFull { .. })));
+            self.replica.record_flush(!matches!(&edit, Err(storage::Error::DiskFull { .. })));
             let Some(edit) = edit? else { break };
-            let (rows, bytes) = written(&edit);
-            if self.propose_edit(edit, unapplied)? == Outcome::Ignored {
-                if kept {
+            let (rows, bytes) = edit_size(&edit);
+            if self.propose_edit(edit, pending_edit)? == ApplyOutcome::Ignored {
+                if is_retry {
                     continue;
                 }
-                tracing::warn!(group = self.replica.name(), "a flush came too late: its memtable is in files already");
+                tracing::warn!(group = self.replica.name(), "discarding flush: the memtable was already flushed");
                 break;
             }
             let metrics = self.replica.metrics();
@@ -352,29 +382,33 @@ impl Work {
         Ok(flushed)
     }
 
-    /// Lets openraft take note of the flushed index, then let go of the log before it.
-    fn let_go_of_log(&self) {
+    /// Registers the flushed index with openraft as a snapshot, then purges the log up to it.
+    fn purge_log(&self) {
         let (Some((_, flushed)), _) = self.replica.store().flushed() else { return };
-        let Some(LogIndex(keep)) = self.replica.store().purgeable() else { return };
-        let Some(upto) = keep.checked_sub(1).map(|upto| upto.min(flushed.0)).map(|upto| self.kept_for_followers(upto)) else { return };
+        let Some(LogIndex(first_retained)) = self.replica.store().first_retained_index() else { return };
+        let Some(upto) = first_retained.checked_sub(1).map(|upto| upto.min(flushed.0)).map(|upto| self.limit_purge_for_followers(upto))
+        else {
+            return;
+        };
         let raft = self.replica.raft();
         if raft.metrics().borrow_watched().purged.as_ref().is_some_and(|purged| purged.index >= upto) {
             return;
         }
-        let noted = self.runtime.block_on(async {
+        let result = self.runtime.block_on(async {
             raft.trigger().snapshot().await.map_err(|e| e.to_string())?;
-            let covers = |m: &openraft::RaftMetrics<crate::group::Types>| m.snapshot.as_ref().is_some_and(|s| s.index >= upto);
-            raft.wait(Some(NOTE_TIMEOUT)).metrics(covers, "the flushed index is noted").await.map_err(|e| e.to_string())?;
+            let covers = |m: &openraft::RaftMetrics<crate::group::TypeConfig>| m.snapshot.as_ref().is_some_and(|s| s.index >= upto);
+            raft.wait(Some(SNAPSHOT_TIMEOUT)).metrics(covers, "the snapshot covers the flushed index").await.map_err(|e| e.to_string())?;
             group::purge(raft, self.replica.log(), upto).await
         });
-        if let Err(why) = noted {
-            // Not an error of the flush: the log only stays longer.
-            tracing::warn!(group = self.replica.name(), why, "the log was not let go of");
+        if let Err(reason) = result {
+            // The flush itself succeeded; the log is merely retained for longer.
+            tracing::warn!(group = self.replica.name(), reason, "failed to purge log");
         }
     }
 
-    /// How much of the log may go: a member that lacks a little is spared a snapshot, one that lacks much is not.
-    fn kept_for_followers(&self, upto: u64) -> u64 {
+    /// Limits the purge index, so that a slightly lagging follower does not need a snapshot. Once
+    /// the log is too large, followers are not waited for.
+    fn limit_purge_for_followers(&self, upto: u64) -> u64 {
         if self.replica.log().bytes() >= self.seal_log_bytes {
             return upto;
         }
@@ -383,24 +417,25 @@ impl Work {
         slowest.map_or(upto, |slowest| upto.min(slowest))
     }
 
-    /// What the metadata group has decided and this shard may not have been told: whoever decided it stopped before, or told
-    /// the shard that this one was split from.
-    fn tell_what_was_decided(&self, state: &State) -> Result<()> {
-        self.drop_unknown_tables(&state.catalog)?;
-        let here = self.replica.store().cutoffs();
-        for (&database, &cutoff) in state.cutoffs.iter().filter(|(database, cutoff)| here.get(database).is_none_or(|here| here < cutoff)) {
+    /// Proposes table drops and retention cutoffs that this shard may have missed, because the
+    /// original proposer stopped early or sent them to the shard's parent.
+    fn propose_missed_changes(&self, state: &ClusterState) -> Result<()> {
+        self.propose_missed_drops(&state.catalog)?;
+        let local = self.replica.store().cutoffs();
+        for (&database, &cutoff) in state.cutoffs.iter().filter(|(database, cutoff)| local.get(database).is_none_or(|local| local < cutoff))
+        {
             self.propose(Entry::Retention { database, cutoff })?;
         }
         Ok(())
     }
 
-    /// Rows of tables that the catalog has forgotten.
-    fn drop_unknown_tables(&self, catalog: &Catalog) -> Result<()> {
-        let mut unknown: Vec<TableId> = self.replica.store().files().iter().map(|f| f.table).collect();
-        unknown.sort_unstable();
-        unknown.dedup();
-        unknown.retain(|&table| catalog.has_forgotten(table));
-        for entry in Entry::drops(&unknown) {
+    /// Proposes drops for tables that have files here but were dropped from the catalog.
+    fn propose_missed_drops(&self, catalog: &Catalog) -> Result<()> {
+        let mut dropped: Vec<TableId> = self.replica.store().files().iter().map(|f| f.table).collect();
+        dropped.sort_unstable();
+        dropped.dedup();
+        dropped.retain(|&table| catalog.is_dropped(table));
+        for entry in Entry::drop_tables(&dropped) {
             self.propose(entry)?;
         }
         Ok(())
@@ -412,22 +447,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seal_is_due_for_old_rows_and_a_long_log_but_not_again_and_again() {
-        let quiet = Signs { is_asked_for: false, unflushed_for: None, log_bytes: 99, sealed_at: 0, seal_log_bytes: 100, is_stuck: false };
-        let (old, long) = (Signs { unflushed_for: Some(SEAL_AFTER), ..quiet }, Signs { log_bytes: 100, ..quiet });
-        for (signs, is_due) in [
+    fn seal_is_due_for_old_rows_or_a_long_log_but_not_repeatedly() {
+        let quiet = SealInputs {
+            is_requested: false,
+            unflushed_for: None,
+            log_bytes: 99,
+            log_bytes_at_seal: 0,
+            seal_log_bytes: 100,
+            is_blocked: false,
+        };
+        let (old, long) = (SealInputs { unflushed_for: Some(MAX_UNFLUSHED_AGE), ..quiet }, SealInputs { log_bytes: 100, ..quiet });
+        for (inputs, is_due) in [
             (quiet, false),
-            (Signs { unflushed_for: Some(SEAL_AFTER / 2), ..quiet }, false),
+            (SealInputs { unflushed_for: Some(MAX_UNFLUSHED_AGE / 2), ..quiet }, false),
             (old, true),
             (long, true),
-            // The log was sealed at this length, and is no shorter for it.
-            (Signs { sealed_at: 100, ..long }, false),
-            (Signs { sealed_at: 100, log_bytes: 125, ..quiet }, true),
-            (Signs { is_stuck: true, ..old }, false),
-            (Signs { is_stuck: true, ..long }, false),
-            (Signs { is_stuck: true, is_asked_for: true, ..quiet }, true),
+            // The log was sealed at this size and has not shrunk.
+            (SealInputs { log_bytes_at_seal: 100, ..long }, false),
+            (SealInputs { log_bytes_at_seal: 100, log_bytes: 125, ..quiet }, true),
+            (SealInputs { is_blocked: true, ..old }, false),
+            (SealInputs { is_blocked: true, ..long }, false),
+            (SealInputs { is_blocked: true, is_requested: true, ..quiet }, true),
         ] {
-            assert_eq!(is_seal_due(&signs), is_due, "{signs:?}");
+            assert_eq!(is_seal_due(&inputs), is_due, "{inputs:?}");
         }
     }
 }

@@ -1,14 +1,19 @@
-//! What keeps a shard in shape off the acknowledgement path: seal, flush, let go of the log, compact.
+//! Background maintenance for one shard: memtable sealing, flush, log purge and compaction. None of
+//! it runs on the write path.
 //!
-//! Only the leader does it: the others fetch the files that it made (`files.rs`), apply its edits, and let go of their logs.
+//! Only the leader seals, flushes and compacts. Followers fetch its files
+//! (`replica::file_transfer`), apply its edits and purge their own logs.
 //!
-//! Each shard has two threads, one that flushes (`flush.rs`) and one that compacts (`compact.rs`), so that a long compaction never
-//! holds up the flush that frees memory, and neither runs on the groups' runtime. The shards of a node take turns (`permits.rs`).
-//! Both threads only propose; every replica applies. A flush that finds no room, or whose files the disk refuses, is tried again with
-//! growing pauses. A damaged file is repaired (`repair.rs`) and left alone until then; any other damage stops this shard, and the
-//! others go on.
+//! Each shard has a flush thread (`flush`) and a compaction thread (`compaction`), so that a long
+//! compaction never delays the flush that frees memory. Neither runs on the Raft runtime, and
+//! `limiter` caps how many run at once on a node. Both threads only propose edits, which every
+//! replica applies.
 //!
-//! Which rows are too old is decided for whole databases, in `cutoffs.rs`.
+//! A flush that runs out of space or hits an I/O error is retried with exponential backoff. A
+//! corrupt file is skipped until it is repaired (`repair`). Any other corruption stops this shard,
+//! while the others keep running.
+//!
+//! Retention cutoffs are determined per database in `controller::retention`.
 
 mod compact;
 pub(crate) mod cutoffs;
@@ -28,99 +33,103 @@ use bytes::Bytes;
 use crossbeam::channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use futures::future::try_join_all;
 use model::{Catalog, ShardId, TableId};
-use storage::entry::{Entry, Outcome};
+use storage::entry::{ApplyOutcome, Entry};
 use storage::manifest::ManifestEdit;
-use storage::urgency::Urgency;
+use storage::urgency::ThreadPriority;
 use tokio::runtime::Handle;
 use tokio::sync::{SemaphorePermit, oneshot, watch};
 use tokio::time::Instant;
 
-use self::flush::Flushing;
-pub(crate) use self::permits::Permits;
-use self::retry::{RETRY_FIRST, RETRY_LONGEST, Retry};
+use self::flush::FlushWorker;
+pub(crate) use self::permits::JobLimiter;
+use self::retry::{Backoff, MAX_RETRY_DELAY, MIN_RETRY_DELAY};
 use crate::files;
-use crate::forward::At;
-use crate::metadata::Metadata;
+use crate::forward::LeaderLocation;
+use crate::metadata::MetadataClient;
 use crate::node::Cluster;
-use crate::options::{ClusterOptions, KEPT_LOG_BYTES};
-use crate::peer::Peers;
+use crate::options::{ClusterOptions, DEFAULT_RETAINED_LOG_BYTES};
+use crate::peer::PeerClient;
 use crate::replica::Replica;
 use crate::{Error, Result};
 
-/// How long FLUSH and COMPACT wait for the end of a split or move that has interrupted them, and the pauses before they ask again.
-const CHANGE_PATIENCE: Duration = Duration::from_secs(30);
-const ASK_AGAIN_FIRST: Duration = Duration::from_millis(20);
-const ASK_AGAIN_LONGEST: Duration = Duration::from_secs(1);
-/// A log of this many times a memtable's bytes is let go of even if its memtable is small (retries, retention entries).
-const SEAL_AT_LOGS: u64 = 4;
-/// How often a thread looks by itself.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
-/// Requests that may wait for one thread.
-const MAX_ASKS: usize = 1_000;
-/// How long the threads may still wait for other nodes once this one stops.
-const STOP_PATIENCE: Duration = Duration::from_secs(2);
+/// Time for which FLUSH and COMPACT retry after a split or move has interrupted them, and the range
+/// of their backoff.
+const INTERRUPTED_JOB_TIMEOUT: Duration = Duration::from_secs(30);
+const MIN_JOB_RETRY_DELAY: Duration = Duration::from_millis(20);
+const MAX_JOB_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// A log of this many times `flush_bytes` triggers a seal even if the memtable is small, as with
+/// many duplicate writes or retention entries.
+const SEAL_LOG_FACTOR: u64 = 4;
+/// Interval at which a thread checks for work without being woken.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// Maximum number of queued requests per thread.
+const MAX_QUEUED_REQUESTS: usize = 1_000;
+/// Time for which the threads may still wait for other nodes during shutdown.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What a shard's leader does with its rows beside taking more.
+/// A kind of maintenance job that a shard's leader runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Chore {
-    /// Memtables become files.
+pub(crate) enum MaintenanceJob {
+    /// Writes memtables to files.
     Flush,
-    /// Files become fewer.
+    /// Merges files into fewer files.
     Compact,
 }
 
-impl Chore {
-    /// What peers and logs call it.
+impl MaintenanceJob {
+    /// Returns the job's name in RPC paths and log messages.
     pub(crate) fn name(self) -> &'static str {
         match self {
-            Chore::Flush => "flush",
-            Chore::Compact => "compact",
+            MaintenanceJob::Flush => "flush",
+            MaintenanceJob::Compact => "compact",
         }
     }
 }
 
-/// What a thread is asked to do.
+/// A request to a maintenance thread.
 #[derive(Debug)]
-pub(crate) enum Ask {
-    /// See whether there is something to do.
-    Look,
-    /// Do it now for this table (or all), and tell.
-    Now(Option<TableId>, oneshot::Sender<Result<()>>),
-    /// End.
+pub(crate) enum MaintenanceRequest {
+    /// Check whether there is work to do.
+    Poll,
+    /// Run the job now for one table, or for all, and send the result.
+    Run(Option<TableId>, oneshot::Sender<Result<()>>),
+    /// Exit the thread.
     Stop,
 }
 
-/// A shard's two threads.
+/// The handle to a shard's flush and compaction threads.
 #[derive(Clone, Debug)]
-pub(crate) struct Upkeep {
+pub(crate) struct ShardMaintenance {
     flush: Arc<Worker>,
     compact: Arc<Worker>,
     stopping: Arc<watch::Sender<Option<Instant>>>,
-    stopped: Arc<AtomicBool>,
+    cancelled: Arc<AtomicBool>,
 }
 
 #[derive(Debug)]
 struct Worker {
-    asks: Sender<Ask>,
+    requests: Sender<MaintenanceRequest>,
     thread: parking_lot::Mutex<Option<JoinHandle<()>>>,
 }
 
 impl Worker {
-    fn start(name: String, urgency: Urgency, run: impl FnOnce(Receiver<Ask>) + Send + 'static) -> Worker {
-        let (asks, receiver) = bounded(MAX_ASKS);
+    fn start(name: String, priority: ThreadPriority, run: impl FnOnce(Receiver<MaintenanceRequest>) + Send + 'static) -> Worker {
+        let (requests, receiver) = bounded(MAX_QUEUED_REQUESTS);
         let run = move || {
-            urgency.take();
+            priority.apply();
             run(receiver)
         };
-        let thread = std::thread::Builder::new().name(name).spawn(run).expect("a thread can be started");
-        Worker { asks, thread: parking_lot::Mutex::new(Some(thread)) }
+        let thread = std::thread::Builder::new().name(name).spawn(run).expect("failed to spawn maintenance thread");
+        Worker { requests, thread: parking_lot::Mutex::new(Some(thread)) }
     }
 
-    async fn now(&self, table: Option<TableId>) -> Result<()> {
-        let (done, told) = oneshot::channel();
-        match self.asks.try_send(Ask::Now(table, done)) {
-            Ok(()) => told.await.unwrap_or(Err(Error::ShuttingDown)),
-            Err(error) if error.is_full() => Err(Error::Busy { what: "the queue of flushes and compactions".to_owned(), limit: MAX_ASKS }),
+    async fn run_now(&self, table: Option<TableId>) -> Result<()> {
+        let (result_tx, result_rx) = oneshot::channel();
+        match self.requests.try_send(MaintenanceRequest::Run(table, result_tx)) {
+            Ok(()) => result_rx.await.unwrap_or(Err(Error::ShuttingDown)),
+            Err(error) if error.is_full() => {
+                Err(Error::Busy { resource: "the flush and compaction queue".to_owned(), limit: MAX_QUEUED_REQUESTS })
+            }
             Err(_) => Err(Error::ShuttingDown),
         }
     }
@@ -129,96 +138,102 @@ impl Worker {
         if let Some(thread) = self.thread.lock().take()
             && thread.join().is_err()
         {
-            tracing::error!("an upkeep thread panicked");
+            tracing::error!("maintenance thread panicked");
         }
     }
 }
 
-impl Upkeep {
+impl ShardMaintenance {
     /// Starts the shard's threads.
     pub(crate) fn start(
         replica: Arc<Replica>,
-        metadata: Arc<Metadata>,
+        metadata: Arc<MetadataClient>,
         runtime: Handle,
-        peers: Option<Arc<Peers>>,
-        permits: Arc<Permits>,
+        peers: Option<Arc<PeerClient>>,
+        limiter: Arc<JobLimiter>,
         options: &ClusterOptions,
-    ) -> Upkeep {
+    ) -> ShardMaintenance {
         let shard = replica.shard();
-        let kept_log_bytes = options.peers.as_ref().map_or(KEPT_LOG_BYTES, |with| with.kept_log_bytes);
+        let retained_log_bytes = options.peers.as_ref().map_or(DEFAULT_RETAINED_LOG_BYTES, |peer_options| peer_options.retained_log_bytes);
         let (stop, stopping) = watch::channel(None);
-        let stopped = replica.store().closing().clone();
-        let work = Work {
+        let cancelled = replica.store().closing().clone();
+        let context = MaintenanceContext {
             stopping,
-            stopped: stopped.clone(),
+            cancelled: cancelled.clone(),
             replica,
             metadata,
             runtime,
             peers,
-            permits,
-            seal_log_bytes: (SEAL_AT_LOGS * options.flush_bytes as u64).max(kept_log_bytes),
-            has_got_on: Cell::new(false),
+            limiter,
+            seal_log_bytes: (SEAL_LOG_FACTOR * options.flush_bytes as u64).max(retained_log_bytes),
+            made_progress: Cell::new(false),
         };
-        let compacting = work.clone();
-        let compact = Worker::start(format!("compact-{shard}"), Urgency::Whenever, move |asks| compacting.compact_until(&asks));
-        let after_flush = compact.asks.clone();
-        let flush = Worker::start(format!("flush-{shard}"), Urgency::OneAtATime, move |asks| Flushing::new(work).run(&asks, &after_flush));
-        Upkeep { flush: Arc::new(flush), compact: Arc::new(compact), stopping: Arc::new(stop), stopped }
+        let compaction_context = context.clone();
+        let compact = Worker::start(format!("compact-{shard}"), ThreadPriority::Background, move |requests| {
+            compaction_context.run_compaction_loop(&requests)
+        });
+        let compaction_tx = compact.requests.clone();
+        let flush = Worker::start(format!("flush-{shard}"), ThreadPriority::Normal, move |requests| {
+            FlushWorker::new(context).run(&requests, &compaction_tx)
+        });
+        ShardMaintenance { flush: Arc::new(flush), compact: Arc::new(compact), stopping: Arc::new(stop), cancelled }
     }
 
-    /// Where the state machine tells that a memtable is full.
-    pub(crate) fn flush_asks(&self) -> Sender<Ask> {
-        self.flush.asks.clone()
+    /// Returns the sender with which the state machine wakes the flush thread.
+    pub(crate) fn flush_sender(&self) -> Sender<MaintenanceRequest> {
+        self.flush.requests.clone()
     }
 
-    /// Whether the threads are to end, and with them whatever else reads the shard's files for long.
-    pub(crate) fn stopped(&self) -> &Arc<AtomicBool> {
-        &self.stopped
+    /// Returns the flag that cancels the threads and any other long read of the shard's files.
+    pub(crate) fn cancelled(&self) -> &Arc<AtomicBool> {
+        &self.cancelled
     }
 
-    /// Returns when what was applied before the call is in files.
+    /// Waits until everything applied before the call is flushed.
     pub(crate) async fn flush(&self, table: Option<TableId>) -> Result<()> {
-        self.flush.now(table).await
+        self.flush.run_now(table).await
     }
 
-    /// Returns when each row that was in files before the call stands once.
+    /// Waits until every row that was in files before the call is stored only once.
     pub(crate) async fn compact(&self, table: Option<TableId>) -> Result<()> {
-        self.compact.now(table).await
+        self.compact.run_now(table).await
     }
 
-    /// Ends the threads of all these shards after a flush that they are at, and in the middle of a merge; blocks.
-    pub(crate) fn stop(all: &[Upkeep]) {
-        for upkeep in all {
-            upkeep.stopping.send_replace(Some(Instant::now() + STOP_PATIENCE));
-            upkeep.stopped.store(true, Ordering::Relaxed);
-            for worker in [&upkeep.flush, &upkeep.compact] {
-                // A full queue wakes the thread as well.
-                let _ = worker.asks.try_send(Ask::Stop);
+    /// Stops the threads of all given shards and blocks until they exit. A running flush completes,
+    /// and a running compaction is aborted.
+    pub(crate) fn stop(all: &[ShardMaintenance]) {
+        for maintenance in all {
+            maintenance.stopping.send_replace(Some(Instant::now() + SHUTDOWN_TIMEOUT));
+            maintenance.cancelled.store(true, Ordering::Relaxed);
+            for worker in [&maintenance.flush, &maintenance.compact] {
+                // If the queue is full, the thread wakes up anyway.
+                let _ = worker.requests.try_send(MaintenanceRequest::Stop);
             }
         }
-        for upkeep in all {
-            upkeep.flush.join();
-            upkeep.compact.join();
+        for maintenance in all {
+            maintenance.flush.join();
+            maintenance.compact.join();
         }
     }
 }
 
 impl Cluster {
-    /// Returns when everything acknowledged before the call is in files named by the manifest.
+    /// Flushes `table`, or all tables, on every shard. Returns once every write acknowledged before
+    /// the call is in a file listed in the manifest.
     pub async fn flush(&self, table: Option<TableId>) -> Result<()> {
-        // Some of it may be in a shard that this node has not heard of yet.
+        // Some of those writes may be in a shard that this node does not know yet.
         self.refresh().await?;
-        let all = self.shards().into_iter().map(|shard| self.upkeep(shard, Chore::Flush, table));
+        let all = self.shards().into_iter().map(|shard| self.run_job(shard, MaintenanceJob::Flush, table));
         try_join_all(all).await.map(|_| ())
     }
 
-    /// Flushes, then merges until each row stands once.
+    /// Flushes `table`, or all tables, and then compacts until every row is stored only once.
     pub async fn compact(&self, table: Option<TableId>) -> Result<()> {
         self.flush(table).await?;
         let mut shards = self.shards();
         loop {
-            try_join_all(shards.iter().map(|&shard| self.upkeep(shard, Chore::Compact, table))).await?;
-            // A half that was split off meanwhile has the files that the whole had then.
+            try_join_all(shards.iter().map(|&shard| self.run_job(shard, MaintenanceJob::Compact, table))).await?;
+            // A shard that was split off meanwhile has inherited its parent's uncompacted files.
             self.refresh().await?;
             if std::mem::replace(&mut shards, self.shards()) == shards {
                 return Ok(());
@@ -226,28 +241,34 @@ impl Cluster {
         }
     }
 
-    /// Has a shard's leader do a chore, and again where a split or a move came between: done twice, a chore changes nothing.
-    async fn upkeep(&self, shard: ShardId, chore: Chore, table: Option<TableId>) -> Result<()> {
-        let (mut until, mut pause) = (None, ASK_AGAIN_FIRST);
+    /// Runs a job on the shard's leader, and retries if a split or move interrupts it. Jobs are
+    /// idempotent.
+    async fn run_job(&self, shard: ShardId, job: MaintenanceJob, table: Option<TableId>) -> Result<()> {
+        let (mut deadline, mut delay) = (None, MIN_JOB_RETRY_DELAY);
         loop {
-            let Err(error) = self.upkeep_at_leader(shard, chore, table).await else { return Ok(()) };
-            if Instant::now() >= *until.get_or_insert(Instant::now() + CHANGE_PATIENCE) || !self.has_changed(shard, &error).await {
+            let Err(error) = self.run_job_on_leader(shard, job, table).await else { return Ok(()) };
+            if Instant::now() >= *deadline.get_or_insert(Instant::now() + INTERRUPTED_JOB_TIMEOUT)
+                || !self.was_interrupted(shard, &error).await
+            {
                 return Err(error);
             }
-            tracing::debug!(%shard, %error, chore = chore.name(), "it is asked for again");
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(ASK_AGAIN_LONGEST);
+            tracing::debug!(%shard, %error, chore = job.name(), "retrying maintenance job");
+            tokio::time::sleep(delay).await;
+            delay = (delay * 2).min(MAX_JOB_RETRY_DELAY);
         }
     }
 
-    /// Whether a chore failed because its shard is being split or has another leader, rather than none.
-    async fn has_changed(&self, shard: ShardId, error: &Error) -> bool {
+    /// Returns whether a job failed because its shard is being split or has a new leader, as
+    /// opposed to no leader.
+    async fn was_interrupted(&self, shard: ShardId, error: &Error) -> bool {
         match error {
             Error::Storage(storage::Error::Splitting { .. }) => true,
-            // A replica that moves away shuts down.
-            Error::NotHere { .. } | Error::PeerFailed { .. } | Error::Unknown { .. } | Error::ShuttingDown if self.peers.is_some() => {
+            // A replica that is moved away shuts down.
+            Error::NotLeader { .. } | Error::PeerFailed { .. } | Error::OutcomeUnknown { .. } | Error::ShuttingDown
+                if self.peers.is_some() =>
+            {
                 match self.find_leader(shard).await {
-                    Some(leader) => self.in_reach(leader).await,
+                    Some(leader) => self.is_reachable(leader).await,
                     None => false,
                 }
             }
@@ -255,190 +276,202 @@ impl Cluster {
         }
     }
 
-    async fn upkeep_at_leader(&self, shard: ShardId, chore: Chore, table: Option<TableId>) -> Result<()> {
-        self.at_leader(shard, |at| async move {
-            match at {
-                At::Here(_) => self.upkeep_here(shard, chore, table).await,
-                At::There(node) => {
+    async fn run_job_on_leader(&self, shard: ShardId, job: MaintenanceJob, table: Option<TableId>) -> Result<()> {
+        self.with_leader(shard, |location| async move {
+            match location {
+                LeaderLocation::Local(_) => self.run_job_locally(shard, job, table).await,
+                LeaderLocation::Remote(node) => {
                     let body = table.map_or_else(String::new, |table| table.to_string());
-                    self.ask(node, shard, chore.name(), Bytes::from(body)).await
+                    self.call_shard(node, shard, job.name(), Bytes::from(body)).await
                 }
             }
         })
         .await
     }
 
-    async fn upkeep_here(&self, shard: ShardId, chore: Chore, table: Option<TableId>) -> Result<()> {
-        let slot = self.residents.served(shard)?;
-        let served = slot.running()?;
-        // One that leads since a moment ago may have yet to apply what was acknowledged before.
-        served.replica.read().await?;
-        let upkeep = served.upkeep.clone();
-        match chore {
-            Chore::Flush => upkeep.flush(table).await,
-            Chore::Compact => upkeep.compact(table).await,
+    async fn run_job_locally(&self, shard: ShardId, job: MaintenanceJob, table: Option<TableId>) -> Result<()> {
+        let slot = self.replica_manager.require(shard)?;
+        let running = slot.running()?;
+        // A newly elected leader may not have applied all acknowledged writes yet.
+        running.replica.read().await?;
+        let maintenance = running.maintenance.clone();
+        match job {
+            MaintenanceJob::Flush => maintenance.flush(table).await,
+            MaintenanceJob::Compact => maintenance.compact(table).await,
         }
     }
 
-    /// Does a shard's chore for another node.
-    pub(crate) async fn upkeep_for_peer(&self, shard: ShardId, chore: Chore, table: &[u8]) -> Result<Bytes> {
-        self.upkeep_here(shard, chore, table_of(table)?).await.map(|()| Bytes::new())
+    /// Runs a maintenance job at another node's request.
+    pub(crate) async fn handle_job(&self, shard: ShardId, job: MaintenanceJob, table: &[u8]) -> Result<Bytes> {
+        self.run_job_locally(shard, job, parse_table_id(table)?).await.map(|()| Bytes::new())
     }
 
-    /// The threads of all shards that this node has.
-    pub(crate) fn all_upkeep(&self) -> Vec<Upkeep> {
-        self.residents.all().iter().filter_map(|slot| slot.served.as_ref().ok()).map(|served| served.upkeep.clone()).collect()
+    /// Returns the maintenance handles of all local replicas.
+    pub(crate) fn maintenance_handles(&self) -> Vec<ShardMaintenance> {
+        self.replica_manager.all().iter().filter_map(|slot| slot.state.as_ref().ok()).map(|running| running.maintenance.clone()).collect()
     }
 }
 
-/// The table that another node names, if it names one.
-fn table_of(text: &[u8]) -> Result<Option<TableId>> {
+/// Parses the table id in a peer request. An empty body means all tables.
+fn parse_table_id(text: &[u8]) -> Result<Option<TableId>> {
     if text.is_empty() {
         return Ok(None);
     }
-    let unreadable = || Error::PeerFailed { node: "a peer".to_owned(), why: "the table that it names is none".to_owned() };
-    let number = std::str::from_utf8(text).ok().and_then(|text| text.parse().ok());
-    number.map(|id| Some(TableId(id))).ok_or_else(unreadable)
+    let invalid = || Error::PeerFailed { node: "a peer".to_owned(), reason: "invalid table id".to_owned() };
+    let table_id = std::str::from_utf8(text).ok().and_then(|text| text.parse().ok());
+    table_id.map(|id| Some(TableId(id))).ok_or_else(invalid)
 }
 
-/// What both threads have at hand.
+/// The state and dependencies of a maintenance thread.
 #[derive(Clone)]
-struct Work {
-    /// Until when it waits for others, once it is to end.
+struct MaintenanceContext {
+    /// Set at shutdown to the deadline for waiting on other nodes.
     stopping: watch::Receiver<Option<Instant>>,
-    /// Whether it is to end, for reads of files that need not come to theirs.
-    stopped: Arc<AtomicBool>,
+    /// Cancels long-running file reads.
+    cancelled: Arc<AtomicBool>,
     replica: Arc<Replica>,
-    metadata: Arc<Metadata>,
+    metadata: Arc<MetadataClient>,
     runtime: Handle,
-    peers: Option<Arc<Peers>>,
-    permits: Arc<Permits>,
+    peers: Option<Arc<PeerClient>>,
+    limiter: Arc<JobLimiter>,
     seal_log_bytes: u64,
-    /// Whether this thread has had an edit applied since its last failure: the next one is a first one then.
-    has_got_on: Cell<bool>,
+    /// Whether this thread has applied an edit since its last failure, which resets the backoff.
+    made_progress: Cell<bool>,
 }
 
-/// What was made of rows and could not be given to a majority, or not be proposed, yet.
-type Unapplied = Option<ManifestEdit>;
-type Done = oneshot::Sender<Result<()>>;
+/// An edit whose files were written but that could not be replicated to a quorum or proposed yet.
+type PendingEdit = Option<ManifestEdit>;
+type ResultSender = oneshot::Sender<Result<()>>;
 
-impl Work {
+impl MaintenanceContext {
     fn catalog(&self) -> Arc<Catalog> {
         self.metadata.state().catalog.clone()
     }
 
-    /// The files that were made before and that no edit has named yet, or new ones: they are not made, and kept, twice.
-    fn take_unapplied(
+    /// Returns the pending edit from an earlier attempt, or builds a new one. Reusing it avoids
+    /// writing and storing the files twice.
+    fn reuse_or_build_edit(
         &self,
-        unapplied: &mut Unapplied,
-        make: impl FnOnce() -> storage::Result<Option<ManifestEdit>>,
+        pending_edit: &mut PendingEdit,
+        build: impl FnOnce() -> storage::Result<Option<ManifestEdit>>,
     ) -> storage::Result<Option<ManifestEdit>> {
-        // What became of its rows meanwhile may have had the files removed.
-        match unapplied.take().filter(|edit| self.replica.store().missing_files(edit.files()).is_empty()) {
+        // The files may have been deleted because of later changes to their rows.
+        match pending_edit.take().filter(|edit| self.replica.store().missing_files(edit.files()).is_empty()) {
             Some(edit) => Ok(Some(edit)),
-            None => make(),
+            None => build(),
         }
     }
 
-    /// Spreads the files of an edit and proposes it. Where that fails the edit is kept for the next try, and its files with it:
-    /// they would pile up if each try made new ones. If it was written after all, the next one has no effect.
-    fn propose_edit(&self, edit: ManifestEdit, unapplied: &mut Unapplied) -> Result<Outcome> {
+    /// Replicates an edit's files and proposes the edit.
+    ///
+    /// On failure the edit and its files are retained for the next attempt, since new files on
+    /// every attempt would pile up. If the failed proposal was committed after all, the repeat has
+    /// no effect.
+    fn propose_edit(&self, edit: ManifestEdit, pending_edit: &mut PendingEdit) -> Result<ApplyOutcome> {
         let proposed = self.wait_for(async {
             loop {
                 let voters = self.replica.voters();
-                files::spread(&self.replica, self.peers.as_ref(), &voters, edit.files()).await?;
-                // Whoever had the files may have left meanwhile, and nobody leaves from here on until the edit is applied.
-                let _members_stay = self.replica.changing().lock().await;
+                files::replicate_files(&self.replica, self.peers.as_ref(), &voters, edit.files()).await?;
+                // A replica that has the files may have left meanwhile. The lock prevents further
+                // membership changes until the edit is applied.
+                let _reconfig_guard = self.replica.reconfig_lock().lock().await;
                 if self.replica.voters() == voters {
                     return self.replica.propose(Entry::Manifest(edit.clone())).await;
                 }
             }
         });
         match proposed {
-            Ok(_) => self.has_got_on.set(true),
-            Err(_) => *unapplied = Some(edit),
+            Ok(_) => self.made_progress.set(true),
+            Err(_) => *pending_edit = Some(edit),
         }
         proposed
     }
 
-    fn propose(&self, entry: Entry) -> Result<Outcome> {
+    fn propose(&self, entry: Entry) -> Result<ApplyOutcome> {
         self.wait_for(self.replica.propose(entry))
     }
 
-    /// Waits for others, but once the node stops not for long: a leader that is cut off from them would wait for ever.
-    fn wait_for<T>(&self, others: impl Future<Output = Result<T>>) -> Result<T> {
+    /// Blocks on a future that depends on other nodes. During shutdown the wait is limited, because
+    /// a partitioned leader would wait forever.
+    fn wait_for<T>(&self, future: impl Future<Output = Result<T>>) -> Result<T> {
         let mut stopping = self.stopping.clone();
         self.runtime.block_on(async {
-            let late = async {
-                let until = stopping.wait_for(Option::is_some).await.ok().and_then(|until| *until);
-                tokio::time::sleep_until(until.unwrap_or_else(Instant::now)).await;
+            let shutdown_timeout = async {
+                let deadline = stopping.wait_for(Option::is_some).await.ok().and_then(|deadline| *deadline);
+                tokio::time::sleep_until(deadline.unwrap_or_else(Instant::now)).await;
             };
             tokio::select! {
                 biased;
-                done = others => done,
-                () = late => Err(Error::ShuttingDown),
+                result = future => result,
+                () = shutdown_timeout => Err(Error::ShuttingDown),
             }
         })
     }
 
-    /// Waits until it is this shard's turn.
-    fn permit(&self, chore: Chore) -> Result<SemaphorePermit<'_>> {
-        self.wait_for(async { Ok(self.permits.take(chore).await) })
+    /// Blocks until the node's limiter allows this job to run.
+    fn acquire_permit(&self, job: MaintenanceJob) -> Result<SemaphorePermit<'_>> {
+        self.wait_for(async { Ok(self.limiter.acquire(job).await) })
     }
 
     fn is_stopping(&self) -> bool {
         self.stopping.borrow().is_some()
     }
 
-    /// Waits for something to do; who asked to be told. `None`: end.
-    fn wait(&self, asks: &Receiver<Ask>, pause: Duration) -> Option<Vec<(Option<TableId>, Done)>> {
-        let first = match asks.recv_timeout(pause) {
-            Ok(ask) => Some(ask),
+    /// Waits up to `timeout` for work and returns the callers that expect a result, or `None` if
+    /// the thread must exit.
+    fn wait_for_requests(
+        &self,
+        requests: &Receiver<MaintenanceRequest>,
+        timeout: Duration,
+    ) -> Option<Vec<(Option<TableId>, ResultSender)>> {
+        let first = match requests.recv_timeout(timeout) {
+            Ok(request) => Some(request),
             Err(RecvTimeoutError::Timeout) => None,
             Err(RecvTimeoutError::Disconnected) => return None,
         };
-        let mut told = Vec::new();
-        for ask in first.into_iter().chain(asks.try_iter()) {
-            match ask {
-                Ask::Look => {}
-                Ask::Now(table, done) => told.push((table, done)),
-                Ask::Stop => return None,
+        let mut waiters = Vec::new();
+        for request in first.into_iter().chain(requests.try_iter()) {
+            match request {
+                MaintenanceRequest::Poll => {}
+                MaintenanceRequest::Run(table, result_tx) => waiters.push((table, result_tx)),
+                MaintenanceRequest::Stop => return None,
             }
         }
-        (!self.is_stopping()).then_some(told)
+        (!self.is_stopping()).then_some(waiters)
     }
 
-    /// Takes note of a failure; `before` is what this gave for the last try, if that was one too.
-    fn failed(&self, chore: Chore, error: &Error, before: Option<Retry>) -> Retry {
+    /// Records a failure and returns the new backoff state. `previous` is the state after the last
+    /// attempt, if that failed too.
+    fn record_failure(&self, job: MaintenanceJob, error: &Error, previous: Option<Backoff>) -> Backoff {
         if matches!(error, Error::ShuttingDown | Error::Storage(storage::Error::Splitting { .. })) {
-            return Retry { pause: RETRY_FIRST, refused_since: None };
+            return Backoff { delay: MIN_RETRY_DELAY, io_errors_since: None };
         }
-        match chore {
-            Chore::Flush => self.replica.metrics().flush_failures.inc(),
-            Chore::Compact => self.replica.metrics().compaction_failures.inc(),
+        match job {
+            MaintenanceJob::Flush => self.replica.metrics().flush_failures.inc(),
+            MaintenanceJob::Compact => self.replica.metrics().compaction_failures.inc(),
         };
-        let before = if self.has_got_on.take() { None } else { before };
-        let retry = Retry::after(error, before, Instant::now());
-        if retry.gives_up(error, self.replica.log().sole_voter(), Instant::now()) {
+        let previous = if self.made_progress.take() { None } else { previous };
+        let backoff = Backoff::after_failure(error, previous, Instant::now());
+        if backoff.is_fatal(error, self.replica.log().is_sole_voter(), Instant::now()) {
             self.replica.health().stop(self.replica.name(), error.to_string());
-            return Retry { pause: RETRY_LONGEST, ..retry };
+            return Backoff { delay: MAX_RETRY_DELAY, ..backoff };
         }
-        tracing::warn!(group = self.replica.name(), %error, pause = ?retry.pause, "a {} failed and is tried again", chore.name());
-        retry
+        tracing::warn!(group = self.replica.name(), %error, pause = ?backoff.delay, "{} failed; will retry", job.name());
+        backoff
     }
 }
 
-/// Rows and bytes of the files that an edit brings.
-fn written(edit: &ManifestEdit) -> (u64, u64) {
+/// Returns the total rows and bytes of the files that an edit adds.
+fn edit_size(edit: &ManifestEdit) -> (u64, u64) {
     edit.files().iter().fold((0, 0), |(rows, bytes), file| (rows + file.rows, bytes + file.bytes))
 }
 
-/// Tells all who asked.
-fn tell(asked: Vec<(Option<TableId>, Done)>, result: &Result<()>) {
-    for (_, done) in asked {
-        let _ = done.send(match result {
+/// Sends the result to all waiters.
+fn notify_waiters(waiters: Vec<(Option<TableId>, ResultSender)>, result: &Result<()>) {
+    for (_, result_tx) in waiters {
+        let _ = result_tx.send(match result {
             Ok(()) => Ok(()),
-            Err(error) => Err(error.again()),
+            Err(error) => Err(error.duplicate()),
         });
     }
 }

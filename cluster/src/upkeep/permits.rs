@@ -1,36 +1,37 @@
-//! How many shards of a node flush, and how many merge, at a time.
+//! Limits the number of concurrent flushes and compactions on a node.
 //!
-//! Each holds tens of megabytes meanwhile, and more of them than there are cores only end later, all of them. Shards are written alike, so
-//! they all want to at the same moment. Whoever came first is next; a flush never waits for a merge.
+//! Each job holds tens of megabytes, and running more jobs than there are cores only delays all of
+//! them. Shards receive similar load, so they tend to need a job at the same time. Permits are
+//! granted in FIFO order, and a flush never waits for a compaction.
 
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use super::Chore;
+use super::MaintenanceJob;
 
-/// While one waits for the disk, another can work.
-const LEAST_AT_ONCE: usize = 2;
+/// Minimum concurrency, so that one job can run while another waits for the disk.
+const MIN_CONCURRENCY: usize = 2;
 
-/// Shared by the shards of a node.
+/// The concurrency limits shared by all shards of a node.
 #[derive(Debug)]
-pub(crate) struct Permits {
+pub(crate) struct JobLimiter {
     flushes: Semaphore,
-    merges: Semaphore,
+    compactions: Semaphore,
 }
 
-impl Permits {
-    /// For a machine with so many cores.
-    pub(crate) fn new(cores: usize) -> Permits {
-        let at_once = cores.max(LEAST_AT_ONCE);
-        Permits { flushes: Semaphore::new(at_once), merges: Semaphore::new(at_once) }
+impl JobLimiter {
+    /// Creates limits for a machine with `cores` CPU cores.
+    pub(crate) fn new(cores: usize) -> JobLimiter {
+        let concurrency = cores.max(MIN_CONCURRENCY);
+        JobLimiter { flushes: Semaphore::new(concurrency), compactions: Semaphore::new(concurrency) }
     }
 
-    /// Waits for one. It is held while files are written, not while other nodes are waited for.
-    pub(super) async fn take(&self, chore: Chore) -> SemaphorePermit<'_> {
-        let permits = match chore {
-            Chore::Flush => &self.flushes,
-            Chore::Compact => &self.merges,
+    /// Waits for a permit. Hold it while writing files, but not while waiting for other nodes.
+    pub(super) async fn acquire(&self, job: MaintenanceJob) -> SemaphorePermit<'_> {
+        let semaphore = match job {
+            MaintenanceJob::Flush => &self.flushes,
+            MaintenanceJob::Compact => &self.compactions,
         };
-        permits.acquire().await.expect("nobody closes them")
+        semaphore.acquire().await.expect("the semaphores are never closed")
     }
 }
 
@@ -41,12 +42,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_merge_waits_for_other_merges_and_a_flush_does_not() {
-        let permits = Permits::new(1);
-        let take = |chore| permits.take(chore).now_or_never();
-        let (first, _second) = (take(Chore::Compact).unwrap(), take(Chore::Compact).unwrap());
-        assert!(take(Chore::Compact).is_none() && take(Chore::Flush).is_some());
+    fn compactions_do_not_block_flushes() {
+        let limiter = JobLimiter::new(1);
+        let acquire = |job| limiter.acquire(job).now_or_never();
+        let (first, _second) = (acquire(MaintenanceJob::Compact).unwrap(), acquire(MaintenanceJob::Compact).unwrap());
+        assert!(acquire(MaintenanceJob::Compact).is_none() && acquire(MaintenanceJob::Flush).is_some());
         drop(first);
-        assert!(take(Chore::Compact).is_some());
+        assert!(acquire(MaintenanceJob::Compact).is_some());
     }
 }

@@ -1,8 +1,10 @@
-//! Damaged files of a replica are replaced by whole ones of the shard's others (docs/rules.md#14).
+//! Repair of corrupt files with intact copies from the shard's other replicas (docs/rules.md#14).
 //!
-//! Whoever reads a file and meets damage has storage take note of it. Here such a file is fetched anew, beside flushes and
-//! compactions, where a replica leads as where it follows. A file that nobody has whole stays as it is: its rows are an error for
-//! those who need them, and everything else goes on. A node that cannot store a whole one lets others lead, who have it.
+//! A reader that encounters corruption records it in storage. This module then fetches the file
+//! again, on leaders and followers alike and concurrently with flushes and compactions. If no
+//! replica has an intact copy, the file stays as it is: queries that need its rows fail, and
+//! everything else keeps working. A node that cannot store the intact copy yields leadership to
+//! replicas that have it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,114 +15,116 @@ use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::directory::blocking::blocking;
-use crate::peer::Peers;
+use crate::directory::blocking::run_blocking;
+use crate::peer::PeerClient;
 use crate::replica::Replica;
 use crate::{Error, files};
 
-/// How long to wait before the others are asked again for a file that none of them gave.
-const ASK_AGAIN: Duration = Duration::from_secs(60);
-/// The same where the disk here refuses: well before it is trusted again, so that the node does not lead in between.
-const STORE_AGAIN: Duration = Duration::from_secs(20);
-/// Where one file has rotted others may have, and readers meet the next only once the one before is whole. So after a repair it is looked for
-/// so often, for so long.
-const LOOK_AGAIN: Duration = Duration::from_millis(100);
-const LOOK_FOR: Duration = Duration::from_secs(10);
+/// Delay before retrying a file that no peer could provide.
+const FETCH_RETRY_DELAY: Duration = Duration::from_secs(60);
+/// The retry delay when the local disk fails. It is well below the time after which the disk is
+/// trusted again, so that the node does not become leader in between.
+const STORE_RETRY_DELAY: Duration = Duration::from_secs(20);
+/// Interval and duration of polling for more corrupt files after a repair. Corruption often affects
+/// several files, and readers reach the next one only after the previous one is repaired.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_DURATION: Duration = Duration::from_secs(10);
 
-/// What is done about a replica's damaged files; ends with it.
-pub(crate) struct Repairs {
+/// Repairs the corrupt files of one replica. Dropping it cancels the repair.
+pub(crate) struct FileRepairer {
     replica: Arc<Replica>,
-    peers: Option<Arc<Peers>>,
+    peers: Option<Arc<PeerClient>>,
     runtime: Handle,
-    /// Files that the metric has as damaged.
-    counted: u64,
+    /// This replica's contribution to the corrupt-files gauge.
+    reported_count: u64,
     task: Option<JoinHandle<()>>,
 }
 
-impl Repairs {
-    pub(crate) fn new(replica: Arc<Replica>, peers: Option<Arc<Peers>>, runtime: Handle) -> Repairs {
-        let mut repairs = Repairs { replica, peers, runtime, counted: 0, task: None };
-        repairs.look();
-        repairs
+impl FileRepairer {
+    pub(crate) fn new(replica: Arc<Replica>, peers: Option<Arc<PeerClient>>, runtime: Handle) -> FileRepairer {
+        let mut repairer = FileRepairer { replica, peers, runtime, reported_count: 0, task: None };
+        repairer.poll();
+        repairer
     }
 
-    /// Has damaged files repaired, if there are any; does not wait for it.
-    pub(crate) fn look(&mut self) {
-        let damaged = self.replica.store().stats().damaged;
-        self.count(damaged);
-        if damaged == 0 {
-            self.replica.store().expect_repairs(self.peers.is_some());
+    /// Starts repairing corrupt files in the background, if there are any.
+    pub(crate) fn poll(&mut self) {
+        let corrupt = self.replica.store().stats().corrupt_files;
+        self.update_gauge(corrupt);
+        if corrupt == 0 {
+            self.replica.store().set_repairs_expected(self.peers.is_some());
         } else if self.task.as_ref().is_none_or(JoinHandle::is_finished) {
             self.task = Some(self.runtime.spawn(repair(self.replica.clone(), self.peers.clone())));
         }
     }
 
-    fn count(&mut self, damaged: u64) {
-        self.replica.metrics().damaged_files.inc_by(damaged as i64 - self.counted as i64);
-        self.counted = damaged;
+    fn update_gauge(&mut self, corrupt: u64) {
+        self.replica.metrics().corrupt_files.inc_by(corrupt as i64 - self.reported_count as i64);
+        self.reported_count = corrupt;
     }
 }
 
-impl Drop for Repairs {
+impl Drop for FileRepairer {
     fn drop(&mut self) {
-        self.count(0);
+        self.update_gauge(0);
         if let Some(task) = &self.task {
             task.abort();
         }
     }
 }
 
-async fn repair(replica: Arc<Replica>, peers: Option<Arc<Peers>>) {
-    let (mut until, mut repaired) = (Instant::now(), BTreeSet::new());
+async fn repair(replica: Arc<Replica>, peers: Option<Arc<PeerClient>>) {
+    let (mut deadline, mut repaired) = (Instant::now(), BTreeSet::new());
     loop {
         let store = replica.store().clone();
-        let Ok(damaged) = blocking(move || Ok(store.damaged_files())).await else { return };
-        // A disk that damages what it was given is not given it ten times a second.
-        if !damaged.iter().all(|file| repaired.insert(file.path.clone())) {
+        let Ok(corrupt) = run_blocking(move || Ok(store.corrupt_files())).await else { return };
+        // If the disk corrupts a repaired file again, do not rewrite it ten times per second.
+        if !corrupt.iter().all(|file| repaired.insert(file.path.clone())) {
             return;
         }
-        let mut all = true;
-        for file in &damaged {
+        let mut all_replaced = true;
+        for file in &corrupt {
             let replaced = match &peers {
-                Some(peers) => replace(&replica, peers, file).await,
+                Some(peers) => replace_file(&replica, peers, file).await,
                 None => false,
             };
-            all &= replaced;
+            all_replaced &= replaced;
         }
-        replica.store().expect_repairs(all && peers.is_some());
-        if !all {
-            tokio::time::sleep(if replica.room().refuses() { STORE_AGAIN } else { ASK_AGAIN }).await;
+        replica.store().set_repairs_expected(all_replaced && peers.is_some());
+        if !all_replaced {
+            tokio::time::sleep(if replica.disk_space().is_unreliable() { STORE_RETRY_DELAY } else { FETCH_RETRY_DELAY }).await;
             return;
         }
-        if !damaged.is_empty() {
-            until = Instant::now() + LOOK_FOR;
+        if !corrupt.is_empty() {
+            deadline = Instant::now() + POLL_DURATION;
         }
-        if Instant::now() >= until {
+        if Instant::now() >= deadline {
             return;
         }
-        tokio::time::sleep(LOOK_AGAIN).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Fetches a file from the first of the other members that has it whole. Whether anybody has.
-async fn replace(replica: &Replica, peers: &Arc<Peers>, file: &FileMeta) -> bool {
+/// Fetches a file from the first other member that has an intact copy. Returns whether it was
+/// replaced.
+async fn replace_file(replica: &Replica, peers: &Arc<PeerClient>, file: &FileMeta) -> bool {
     let (group, path) = (replica.name(), &file.path);
     for node in replica.members().into_iter().filter(|node| *node != peers.me()) {
-        match files::fetch_anew(replica, peers, node, file.clone()).await {
+        match files::refetch_file(replica, peers, node, file.clone()).await {
             Ok(()) => {
-                tracing::info!(group, path, %node, "a damaged file was replaced by a whole one");
+                tracing::info!(group, path, %node, "replaced corrupt file with an intact copy");
                 replica.metrics().repaired_files.inc();
                 return true;
             }
-            // What goes wrong on the other node does not come as an error of storage.
+            // Failures on the peer are never storage errors, so this one is local.
             Err(Error::Storage(
                 error @ (storage::Error::DiskFull { .. } | storage::Error::Io { .. } | storage::Error::SyncFailed { .. }),
             )) => {
-                tracing::warn!(group, path, %error, "a whole file in the place of a damaged one cannot be stored; others are to lead");
-                replica.room().distrust();
+                tracing::warn!(group, path, %error, "failed to store intact copy of corrupt file; yielding leadership");
+                replica.disk_space().mark_unreliable();
                 return false;
             }
-            Err(error) => tracing::warn!(group, path, %node, %error, "a damaged file could not be replaced from there"),
+            Err(error) => tracing::warn!(group, path, %node, %error, "failed to fetch intact copy of corrupt file from peer"),
         }
     }
     false

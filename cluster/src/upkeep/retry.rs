@@ -1,4 +1,4 @@
-//! When a flush or a compaction that has failed is tried again, and when it is the end of its replica.
+//! Backoff for failed flushes and compactions, and the policy for when a failure stops the replica.
 
 use std::time::Duration;
 
@@ -7,38 +7,40 @@ use tokio::time::Instant;
 
 use crate::Error;
 
-/// First and longest pause after a failure.
-pub(super) const RETRY_FIRST: Duration = Duration::from_millis(250);
-pub(super) const RETRY_LONGEST: Duration = Duration::from_secs(15);
-/// How long a disk may refuse each try before another replica, which has another disk, is to take over.
-const REFUSED_FOR: Duration = Duration::from_secs(30);
+/// Minimum and maximum delay after a failure.
+pub(super) const MIN_RETRY_DELAY: Duration = Duration::from_millis(250);
+pub(super) const MAX_RETRY_DELAY: Duration = Duration::from_secs(15);
+/// Time for which I/O errors may persist before the replica stops, so that one with a different
+/// disk takes over.
+const IO_ERROR_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Tries that have failed, one after the other.
+/// The state of a series of consecutive failures.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Retry {
-    /// Until the next one.
-    pub(super) pause: Duration,
-    /// Since when the disk has refused each of them, other than for lack of room.
-    pub(super) refused_since: Option<Instant>,
+pub(super) struct Backoff {
+    /// The delay before the next attempt.
+    pub(super) delay: Duration,
+    /// The time since which every attempt has failed with an I/O error other than a full disk.
+    pub(super) io_errors_since: Option<Instant>,
 }
 
-impl Retry {
-    /// With one more.
-    pub(super) fn after(error: &Error, before: Option<Retry>, now: Instant) -> Retry {
-        let is_refused = matches!(error, Error::Storage(storage::Error::Io { .. }));
-        Retry {
-            pause: before.map_or(RETRY_FIRST, |before| (before.pause * 2).min(RETRY_LONGEST)),
-            refused_since: is_refused.then(|| before.and_then(|before| before.refused_since).unwrap_or(now)),
+impl Backoff {
+    /// Returns the state after another failure.
+    pub(super) fn after_failure(error: &Error, previous: Option<Backoff>, now: Instant) -> Backoff {
+        let is_io_error = matches!(error, Error::Storage(storage::Error::Io { .. }));
+        Backoff {
+            delay: previous.map_or(MIN_RETRY_DELAY, |previous| (previous.delay * 2).min(MAX_RETRY_DELAY)),
+            io_errors_since: is_io_error.then(|| previous.and_then(|previous| previous.io_errors_since).unwrap_or(now)),
         }
     }
 
-    /// Whether the last of them, which has met `error`, stops the replica.
-    pub(super) fn gives_up(&self, error: &Error, is_sole_voter: bool, now: Instant) -> bool {
-        // Only Parquet files are read here. Those that need the rows are told; writes and all other rows need not suffer.
-        let is_of_a_file = matches!(error, Error::Storage(storage::Error::Corrupt { .. }));
-        // Nothing names a file that was refused, and it is written anew.
-        let may_pass = self.refused_since.is_some_and(|since| is_sole_voter || now < since + REFUSED_FOR);
-        error.kind() == ErrorKind::Broken && !is_of_a_file && !may_pass
+    /// Returns whether the latest failure, `error`, must stop the replica.
+    pub(super) fn is_fatal(&self, error: &Error, is_sole_voter: bool, now: Instant) -> bool {
+        // Only Parquet files are read here. Queries that need the corrupt rows fail; writes and all
+        // other rows are unaffected.
+        let is_file_corruption = matches!(error, Error::Storage(storage::Error::Corrupt { .. }));
+        // A file that failed to be written is not referenced anywhere and is simply written again.
+        let may_be_transient = self.io_errors_since.is_some_and(|since| is_sole_voter || now < since + IO_ERROR_TIMEOUT);
+        error.kind() == ErrorKind::Internal && !is_file_corruption && !may_be_transient
     }
 }
 
@@ -47,19 +49,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_that_refuses_files_stops_only_a_replica_that_is_not_alone_and_only_if_that_lasts() {
-        let refused = Error::Storage(storage::Error::io("write", "a.parquet", std::io::ErrorKind::Other.into()));
+    fn persistent_io_errors_stop_a_replica_unless_it_is_the_sole_voter() {
+        let io_error = Error::Storage(storage::Error::io("write", "a.parquet", std::io::ErrorKind::Other.into()));
         let full = Error::Storage(storage::Error::DiskFull { path: "a.parquet".into() });
         let start = Instant::now();
-        let gives_up = |tries: &[(&Error, u64)], is_sole_voter| {
+        let is_fatal = |attempts: &[(&Error, u64)], is_sole_voter| {
             let at = |seconds: u64| start + Duration::from_secs(seconds);
-            let retry = tries.iter().fold(None, |before, &(error, seconds)| Some(Retry::after(error, before, at(seconds))));
-            let &(error, seconds) = tries.last().unwrap();
-            retry.unwrap().gives_up(error, is_sole_voter, at(seconds))
+            let backoff =
+                attempts.iter().fold(None, |previous, &(error, seconds)| Some(Backoff::after_failure(error, previous, at(seconds))));
+            let &(error, seconds) = attempts.last().unwrap();
+            backoff.unwrap().is_fatal(error, is_sole_voter, at(seconds))
         };
-        assert!(!gives_up(&[(&refused, 0); 20], false));
-        assert!(gives_up(&[(&refused, 0), (&refused, 30)], false));
-        assert!(!gives_up(&[(&refused, 0), (&refused, 30)], true));
-        assert!(!gives_up(&[(&refused, 0), (&full, 30), (&refused, 60)], false));
+        assert!(!is_fatal(&[(&io_error, 0); 20], false));
+        assert!(is_fatal(&[(&io_error, 0), (&io_error, 30)], false));
+        assert!(!is_fatal(&[(&io_error, 0), (&io_error, 30)], true));
+        assert!(!is_fatal(&[(&io_error, 0), (&full, 30), (&io_error, 60)], false));
     }
 }

@@ -1,4 +1,5 @@
-//! A disk that is full: what is refused, what goes on, and which room the node makes by itself.
+//! Behavior on a full disk: which requests are rejected, which continue, and how the node reclaims
+//! space.
 
 use std::time::Duration;
 
@@ -6,134 +7,135 @@ use cluster::Error;
 
 use super::*;
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-fn used(disk: &FaultyDisk) -> u64 {
+fn used_bytes(disk: &FaultInjectionFileSystem) -> u64 {
     disk.files().iter().map(|(_, bytes)| bytes).sum()
 }
 
-async fn write_once_there_is_room(node: &Arc<Cluster>, part: WritePart) {
-    let again = async {
-        while let Err(error) = node.write(SHARD, part.clone()).await {
-            assert_eq!(error.kind(), model::ErrorKind::TryAgain, "{error}");
+async fn write_when_space_is_available(node: &Arc<Cluster>, request: ShardWrite) {
+    let retry_loop = async {
+        while let Err(error) = node.write(SHARD, request.clone()).await {
+            assert_eq!(error.kind(), model::ErrorKind::Unavailable, "{error}");
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(PATIENCE, again).await.expect("writes go on by themselves");
+    tokio::time::timeout(TIMEOUT, retry_loop).await.expect("writes resume automatically");
 }
 
-/// Writes until the log has so many bytes; they take far fewer in files.
-async fn write_log_of(node: &Arc<Cluster>, table: &TableSchema, bytes: u64) {
+/// Writes until the WAL has at least `bytes` bytes. The same rows take far less space in data
+/// files.
+async fn fill_wal(node: &Arc<Cluster>, table: &TableSchema, bytes: u64) {
     let points: Vec<(i64, f64)> = (0..20_000).map(|i| (i, 1.0)).collect();
     for sequence in 0.. {
-        node.write(SHARD, part(table, sequence, "d", &points)).await.unwrap();
+        node.write(SHARD, shard_write(table, sequence, "d", &points)).await.unwrap();
         if node.shard_status()[0].wal_bytes >= bytes {
             return;
         }
     }
 }
 
-async fn until(what: &str, holds: impl Fn() -> bool) {
-    let looking = async {
-        while !holds() {
+async fn wait_until(description: &str, condition: impl Fn() -> bool) {
+    let poll_loop = async {
+        while !condition() {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(PATIENCE, looking).await.expect(what);
+    tokio::time::timeout(TIMEOUT, poll_loop).await.expect(description);
 }
 
 #[tokio::test]
-async fn a_full_disk_refuses_writes_serves_reads_and_goes_on_by_itself() {
-    let disk = FaultyDisk::new(2);
+async fn full_disk_rejects_writes_serves_reads_and_recovers() {
+    let disk = FaultInjectionFileSystem::new(2);
     let (node, table) = start_with_table(&disk).await;
-    disk.set_capacity(used(&disk) + (36 << 20));
+    disk.set_capacity(used_bytes(&disk) + (36 << 20));
     let points: Vec<(i64, f64)> = (0..10_000).map(|i| (i, i as f64)).collect();
     let mut written = 0;
-    let refused = loop {
-        match node.write(SHARD, part(&table, written, &format!("d{written}"), &points)).await {
+    let rejection = loop {
+        match node.write(SHARD, shard_write(&table, written, &format!("d{written}"), &points)).await {
             Ok(_) => written += 1,
             Err(error) => break error,
         }
-        assert!(written < 1_000, "the disk is never full");
+        assert!(written < 1_000, "the disk never filled up");
     };
-    assert_eq!(refused.kind(), model::ErrorKind::TryAgain, "{refused}");
-    assert!(matches!(refused, Error::DiskFull(_) | Error::Overloaded { .. }), "{refused}");
-    assert_eq!(rows(&node, &table).await.len() as u64, written * 10_000);
+    assert_eq!(rejection.kind(), model::ErrorKind::Unavailable, "{rejection}");
+    assert!(matches!(rejection, Error::DiskFull(_) | Error::Overloaded { .. }), "{rejection}");
+    assert_eq!(read_rows(&node, &table).await.len() as u64, written * 10_000);
     disk.set_capacity(u64::MAX);
-    write_once_there_is_room(&node, part(&table, written, "late", &points)).await;
-    assert_eq!(rows(&node, &table).await.len() as u64, (written + 1) * 10_000);
+    write_when_space_is_available(&node, shard_write(&table, written, "late", &points)).await;
+    assert_eq!(read_rows(&node, &table).await.len() as u64, (written + 1) * 10_000);
 }
 
 #[tokio::test]
-async fn the_log_of_a_flush_that_found_no_room_for_its_manifest_goes_without_another_write() {
-    let with_a_log = || async {
-        let disk = FaultyDisk::new(6);
+async fn wal_is_purged_without_new_writes_after_a_failed_manifest_save() {
+    let start_with_filled_wal = || async {
+        let disk = FaultInjectionFileSystem::new(6);
         let (node, table) = start_with_table(&disk).await;
-        write_log_of(&node, &table, 6 << 20).await;
+        fill_wal(&node, &table, 6 << 20).await;
         (disk, node)
     };
-    let (_, node) = with_a_log().await;
+    let (_, node) = start_with_filled_wal().await;
     node.flush(None).await.unwrap();
     let file_bytes = node.files()[0].1.bytes;
-    let (disk, node) = with_a_log().await;
-    disk.set_capacity(used(&disk) + file_bytes);
+    let (disk, node) = start_with_filled_wal().await;
+    disk.set_capacity(used_bytes(&disk) + file_bytes);
     node.flush(None).await.unwrap_err();
     disk.set_capacity(u64::MAX);
     node.flush(None).await.unwrap();
-    until("the log is let go of", || node.shard_status()[0].wal_bytes < 6 << 20).await;
+    wait_until("the WAL is purged", || node.shard_status()[0].wal_bytes < 6 << 20).await;
 }
 
 #[tokio::test]
-async fn segments_that_wait_to_be_used_again_give_their_room_to_writes() {
-    let disk = FaultyDisk::new(7);
+async fn pooled_segments_are_deleted_when_space_is_low() {
+    let disk = FaultInjectionFileSystem::new(7);
     let (node, table) = start_with_table(&disk).await;
     node.shutdown().await;
     drop(node);
     let node = Cluster::start(ClusterOptions { flush_bytes: 64 << 20, ..options(&disk) }).await.unwrap();
-    write_log_of(&node, &table, 14 << 20).await;
+    fill_wal(&node, &table, 14 << 20).await;
     node.flush(None).await.unwrap();
-    let is_spare = |path: &PathBuf| path.starts_with("/data/shards") && path.to_string_lossy().contains("spare-");
-    until("the log has spares", || disk.files().iter().filter(|(path, _)| is_spare(path)).count() >= 2).await;
-    // A little less than the reserve.
-    disk.set_capacity(used(&disk) + (30 << 20));
-    let given_up = || disk.files().iter().filter(|(path, _)| is_spare(path)).count() == 1;
-    until("all spares but one are given up", given_up).await;
-    write_once_there_is_room(&node, part(&table, u64::MAX, "late", &[(1, 1.0)])).await;
+    let is_pooled_segment = |path: &PathBuf| path.starts_with("/data/shards") && path.to_string_lossy().contains("spare-");
+    wait_until("the WAL has pooled segments", || disk.files().iter().filter(|(path, _)| is_pooled_segment(path)).count() >= 2).await;
+    // Slightly less than the reserve.
+    disk.set_capacity(used_bytes(&disk) + (30 << 20));
+    let pool_is_trimmed = || disk.files().iter().filter(|(path, _)| is_pooled_segment(path)).count() == 1;
+    wait_until("all pooled segments but one are deleted", pool_is_trimmed).await;
+    write_when_space_is_available(&node, shard_write(&table, u64::MAX, "late", &[(1, 1.0)])).await;
 }
 
 #[tokio::test]
-async fn what_a_killed_merge_has_left_gives_its_room_back_without_a_write() {
-    let disk = FaultyDisk::new(8);
+async fn output_of_a_killed_compaction_is_reclaimed_without_new_writes() {
+    let disk = FaultInjectionFileSystem::new(8);
     let (node, table) = start_with_table(&disk).await;
-    node.write(SHARD, part(&table, 1, "d", &[(1, 1.0)])).await.unwrap();
+    node.write(SHARD, shard_write(&table, 1, "d", &[(1, 1.0)])).await.unwrap();
     node.flush(None).await.unwrap();
-    let left = PathBuf::from("/data/shards/0/data").join(&node.files()[0].1.path).with_file_name("half.parquet");
+    let orphan = PathBuf::from("/data/shards/0/data").join(&node.files()[0].1.path).with_file_name("half.parquet");
     let disk = disk.kill();
     drop(node);
-    disk.create(&left).unwrap().write_all(&vec![0; 40 << 20]).unwrap();
-    disk.set_capacity(used(&disk) + (16 << 20));
+    disk.create(&orphan).unwrap().write_all(&vec![0; 40 << 20]).unwrap();
+    disk.set_capacity(used_bytes(&disk) + (16 << 20));
     let node = start(&disk).await;
-    write_once_there_is_room(&node, part(&table, 2, "d", &[(2, 2.0)])).await;
-    assert_eq!(rows(&node, &table).await, [row("d", 1, 1.0), row("d", 2, 2.0)].into());
+    write_when_space_is_available(&node, shard_write(&table, 2, "d", &[(2, 2.0)])).await;
+    assert_eq!(read_rows(&node, &table).await, [row("d", 1, 1.0), row("d", 2, 2.0)].into());
 }
 
 #[tokio::test]
-async fn a_shard_that_found_no_room_at_the_first_start_begins_when_there_is_some() {
-    let disk = FaultyDisk::new(9);
+async fn shard_that_could_not_be_created_opens_once_space_is_available() {
+    let disk = FaultInjectionFileSystem::new(9);
     disk.set_capacity(3 << 20);
     let (node, table) = start_with_table(&disk).await;
     disk.set_capacity(u64::MAX);
-    write_once_there_is_room(&node, part(&table, 1, "d", &[(1, 1.0)])).await;
-    assert_eq!(rows(&node, &table).await, [row("d", 1, 1.0)].into());
+    write_when_space_is_available(&node, shard_write(&table, 1, "d", &[(1, 1.0)])).await;
+    assert_eq!(read_rows(&node, &table).await, [row("d", 1, 1.0)].into());
 }
 
 #[tokio::test]
-async fn a_node_whose_metadata_can_take_nothing_more_starts_and_is_read() {
-    let disk = FaultyDisk::new(10);
+async fn node_with_a_full_metadata_log_starts_and_serves_reads() {
+    let disk = FaultInjectionFileSystem::new(10);
     let (node, table) = start_with_table(&disk).await;
-    node.write(SHARD, part(&table, 1, "d", &[(1, 1.0)])).await.unwrap();
+    node.write(SHARD, shard_write(&table, 1, "d", &[(1, 1.0)])).await.unwrap();
     node.set_retention(DATABASE, Some(Timestamp::DAY)).await.unwrap();
-    disk.set_capacity(used(&disk));
+    disk.set_capacity(used_bytes(&disk));
     let columns = |n: u32| (0..100).map(|i| NewColumn { name: format!("{n:0200}_{i}").into(), field: Some(ColumnType::F64) }).collect();
     let mut n = 0;
     while node.add_columns(DATABASE, vec![(format!("t{n}").into(), columns(n))]).await.is_ok() {
@@ -146,5 +148,5 @@ async fn a_node_whose_metadata_can_take_nothing_more_starts_and_is_read() {
     drop(node);
     let later = ClusterOptions { clock: Arc::new(|| Timestamp(NOW.0 + Timestamp::DAY / 48)), ..options(&disk) };
     let node = Cluster::start(later).await.unwrap();
-    assert_eq!(rows(&node, &table).await, [row("d", 1, 1.0)].into());
+    assert_eq!(read_rows(&node, &table).await, [row("d", 1, 1.0)].into());
 }

@@ -1,4 +1,5 @@
-//! Writes that are ready together become one entry of the log; who writes to several shards waits for all of them at once.
+//! Group commit: concurrent writes share one log entry, and a multi-shard write waits for all its
+//! shards at once.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -14,73 +15,74 @@ use model::LogIndex;
 
 use super::*;
 
-fn applied(node: &Cluster) -> u64 {
+fn applied_index(node: &Cluster) -> u64 {
     node.shard_status()[0].applied.map_or(0, |LogIndex(index)| index)
 }
 
 #[tokio::test]
-async fn writes_that_are_ready_together_are_one_entry() {
-    let disk = FaultyDisk::new(5);
+async fn concurrent_writes_share_one_log_entry() {
+    let disk = FaultInjectionFileSystem::new(5);
     let (node, table) = start_with_table(&disk).await;
-    let before = applied(&node);
-    for written in join_all((0..20).map(|i| node.write(SHARD, part(&table, i, "d", &[(i as i64, 1.0)])))).await {
+    let before = applied_index(&node);
+    for written in join_all((0..20).map(|i| node.write(SHARD, shard_write(&table, i, "d", &[(i as i64, 1.0)])))).await {
         written.unwrap();
     }
-    assert_eq!(applied(&node), before + 1);
-    assert_eq!(rows(&node, &table).await.len(), 20);
+    assert_eq!(applied_index(&node), before + 1);
+    assert_eq!(read_rows(&node, &table).await.len(), 20);
 }
 
 #[tokio::test]
-async fn a_writer_that_goes_away_leaves_the_others_of_its_group_answered() {
-    let disk = FaultyDisk::new(6);
+async fn cancelled_write_does_not_affect_the_rest_of_its_batch() {
+    let disk = FaultInjectionFileSystem::new(6);
     let (node, table) = start_with_table(&disk).await;
-    let mut first = Box::pin(node.write(SHARD, part(&table, 1, "d", &[(1, 1.0)])));
-    let mut second = Box::pin(node.write(SHARD, part(&table, 2, "d", &[(2, 2.0)])));
+    let mut first = Box::pin(node.write(SHARD, shard_write(&table, 1, "d", &[(1, 1.0)])));
+    let mut second = Box::pin(node.write(SHARD, shard_write(&table, 2, "d", &[(2, 2.0)])));
     assert!((&mut first).now_or_never().is_none());
     assert!((&mut second).now_or_never().is_none());
     drop(first);
     second.await.unwrap();
-    assert_eq!(rows(&node, &table).await.len(), 2, "what had been taken in is stored all the same");
+    assert_eq!(read_rows(&node, &table).await.len(), 2, "a queued write is stored even if it is cancelled");
 }
 
-/// Counts how often a task is woken by other threads than the one that polls it.
-struct Counted {
+/// Waker that counts wakeups from threads other than the polling thread.
+struct CountingWaker {
     poller: ThreadId,
-    by_others: AtomicUsize,
+    remote_wakeups: AtomicUsize,
     task: AtomicWaker,
 }
 
-impl Wake for Counted {
+impl Wake for CountingWaker {
     fn wake(self: Arc<Self>) {
-        self.by_others.fetch_add(usize::from(thread::current().id() != self.poller), Ordering::Relaxed);
+        self.remote_wakeups.fetch_add(usize::from(thread::current().id() != self.poller), Ordering::Relaxed);
         self.task.wake();
     }
 }
 
 #[tokio::test]
-async fn who_writes_to_several_shards_is_woken_by_the_last_answer_only() {
-    let disk = FaultyDisk::new(7);
+async fn multi_shard_write_is_woken_only_by_the_last_ack() {
+    let disk = FaultInjectionFileSystem::new(7);
     let node = Cluster::start(ClusterOptions { shards: 2, ..options(&disk) }).await.unwrap();
     let table = create_table(&node).await;
     for i in 0..10 {
-        let parts = node.shards().into_iter().map(|shard| (shard, part(&table, i, "d", &[(i as i64, 1.0)]))).collect();
-        let counted = Arc::new(Counted { poller: thread::current().id(), by_others: AtomicUsize::new(0), task: AtomicWaker::new() });
-        let waker = Waker::from(counted.clone());
-        let mut written = pin!(node.write_all(parts));
-        let answers = poll_fn(|cx| {
-            counted.task.register(cx.waker());
+        let shard_writes = node.shards().into_iter().map(|shard| (shard, shard_write(&table, i, "d", &[(i as i64, 1.0)]))).collect();
+        let counter =
+            Arc::new(CountingWaker { poller: thread::current().id(), remote_wakeups: AtomicUsize::new(0), task: AtomicWaker::new() });
+        let waker = Waker::from(counter.clone());
+        let mut written = pin!(node.write_all(shard_writes));
+        let results = poll_fn(|cx| {
+            counter.task.register(cx.waker());
             written.as_mut().poll(&mut Context::from_waker(&waker))
         });
-        assert!(matches!(answers.await[..], [Ok(_), Ok(_)]));
-        assert!(counted.by_others.load(Ordering::Relaxed) <= 1);
+        assert!(matches!(results.await[..], [Ok(_), Ok(_)]));
+        assert!(counter.remote_wakeups.load(Ordering::Relaxed) <= 1);
     }
 }
 
 #[tokio::test]
-async fn a_shard_that_refuses_its_part_stops_no_other() {
-    let disk = FaultyDisk::new(8);
+async fn rejection_by_one_shard_does_not_affect_others() {
+    let disk = FaultInjectionFileSystem::new(8);
     let (node, table) = start_with_table(&disk).await;
-    let parts = [ShardId(9), SHARD].map(|shard| (shard, part(&table, 1, "d", &[(1, 1.0)])));
-    assert!(matches!(node.write_all(parts.into()).await[..], [Err(Error::NotHere { .. }), Ok(_)]));
-    assert_eq!(rows(&node, &table).await.len(), 1);
+    let shard_writes = [ShardId(9), SHARD].map(|shard| (shard, shard_write(&table, 1, "d", &[(1, 1.0)])));
+    assert!(matches!(node.write_all(shard_writes.into()).await[..], [Err(Error::NotLeader { .. }), Ok(_)]));
+    assert_eq!(read_rows(&node, &table).await.len(), 1);
 }

@@ -1,157 +1,161 @@
-//! Leaders that die, members that were away.
+//! Leader failover, leadership transfer and catch-up of members that were offline.
 
 use std::path::Path;
 use std::time::Instant;
 
-use cluster::peer::Lane;
+use cluster::peer::ConnectionClass;
 
 use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dead_leader_is_replaced_and_nothing_is_lost() {
-    let mut world = World::new(&["storage", "storage", "storage", "ingest"], 2);
-    world.start(&[0, 1, 2, 3], Some(3)).await;
-    let table = world.table().await;
+async fn dead_leader_is_replaced_without_data_loss() {
+    let mut cluster = TestCluster::new(&["storage", "storage", "storage", "ingest"], 2);
+    cluster.start(&[0, 1, 2, 3], Some(3)).await;
+    let table = cluster.create_table().await;
     let mut rows = Rows::new();
-    write(world.node(3), &table, 0, 0..40, &mut rows).await;
+    write_points(cluster.node(3), &table, 0, 0..40, &mut rows).await;
     for round in 1..4 {
-        let dead = world.leader(ShardId(0)).await;
-        world.kill(dead);
-        write(world.node(3), &table, round, 0..40, &mut rows).await;
-        assert_eq!(world.rows(&table).await, rows);
-        world.start(&[dead], None).await;
+        let dead = cluster.wait_for_leader(ShardId(0)).await;
+        cluster.kill(dead);
+        write_points(cluster.node(3), &table, round, 0..40, &mut rows).await;
+        assert_eq!(cluster.read_rows(&table).await, rows);
+        cluster.start(&[dead], None).await;
     }
-    assert_eq!(world.rows(&table).await, rows);
+    assert_eq!(cluster.read_rows(&table).await, rows);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_shard_that_nobody_leads_is_told_of_all_retentions_at_once() {
-    let mut world = World::new(&["storage"; 3], 3);
-    world.replicas = Some(1);
-    world.start(&[0, 1, 2], Some(3)).await;
+async fn retention_change_waits_only_once_for_a_leaderless_shard() {
+    let mut cluster = TestCluster::new(&["storage"; 3], 3);
+    cluster.replicas = Some(1);
+    cluster.start(&[0, 1, 2], Some(3)).await;
     let week = Some(7 * Timestamp::DAY);
     for i in 0..10 {
-        world.node(0).create_database(&format!("fleet-{i}"), None, week).await.unwrap();
+        cluster.node(0).create_database(&format!("fleet-{i}"), None, week).await.unwrap();
     }
-    world.kill(2);
-    // Another than the node that has told all shards before.
-    let node = world.node(1).clone();
-    let set = tokio::time::timeout(PATIENCE, node.set_retention("fleet-0", Some(Timestamp::DAY))).await;
-    set.expect("it waits for the dead shard once").expect("it is decided, and the shard is told when it is led again");
+    cluster.kill(2);
+    // Use a node other than the one that sent the earlier retention cutoffs to the shards.
+    let node = cluster.node(1).clone();
+    let result = tokio::time::timeout(TIMEOUT, node.set_retention("fleet-0", Some(Timestamp::DAY))).await;
+    result.expect("the dead shard is waited for only once").expect("the change commits, and the shard receives it once it has a leader");
     let database = node.catalog().database("fleet-0").unwrap().clone();
-    assert!(node.cutoff(&database).is_some_and(|cutoff| cutoff.0 > NOW.0 - 2 * Timestamp::DAY), "{database:?}");
+    assert!(node.retention_cutoff(&database).is_some_and(|cutoff| cutoff.0 > NOW.0 - 2 * Timestamp::DAY), "{database:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_retention_that_was_lifted_while_a_node_stood_still_expires_nothing() {
-    let mut world = World::new(&["storage"; 3], 1);
-    world.start(&[0, 1, 2], Some(3)).await;
-    let database = world.node(0).create_database(DATABASE, None, None).await.unwrap();
-    let other = world.node(1).clone();
-    AT_THE_NEXT_LOOK_AT_A_CLOCK.set(Some(Box::new(move || {
+async fn retention_removed_during_a_process_pause_expires_nothing() {
+    let mut cluster = TestCluster::new(&["storage"; 3], 1);
+    cluster.start(&[0, 1, 2], Some(3)).await;
+    let database = cluster.node(0).create_database(DATABASE, None, None).await.unwrap();
+    let other = cluster.node(1).clone();
+    ON_NEXT_CLOCK_READ.set(Some(Box::new(move || {
         tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(other.set_retention(DATABASE, None))).unwrap();
     })));
-    world.node(0).set_retention(DATABASE, Some(Timestamp::DAY)).await.unwrap();
-    assert!(AT_THE_NEXT_LOOK_AT_A_CLOCK.take().is_none(), "it has looked");
-    assert_eq!(world.node(0).cutoff(&database), None);
+    cluster.node(0).set_retention(DATABASE, Some(Timestamp::DAY)).await.unwrap();
+    assert!(ON_NEXT_CLOCK_READ.take().is_none(), "the clock was read");
+    assert_eq!(cluster.node(0).retention_cutoff(&database), None);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn writes_that_wait_for_a_leader_ask_for_it_in_turn() {
+async fn writes_waiting_for_a_leader_share_their_probes() {
     const WRITES: usize = 300;
-    let mut world = World::new(&["storage", "storage", "storage", "ingest"], 1);
-    world.start(&[0, 1, 2, 3], Some(3)).await;
-    let (shard, table, node) = (ShardId(0), world.table().await, world.node(3).clone());
-    world.kill(1);
-    world.kill(2);
-    wait("the last one to lead no more", || async { world.node(0).read(shard).await.err() }).await;
-    let (before, began) = (world.leaders_asked.load(Relaxed), Instant::now());
-    let writes = (0..WRITES).map(|i| node.write(shard, part(&node, &table, i as u64, "phone-1", &[(1, 1.0)]).1));
-    let stalled = wait("the shard to be stalled", || async { node.is_stalled(shard).then_some(()) });
-    let (answers, ()) = tokio::join!(futures::future::join_all(writes), stalled);
-    assert!(answers.iter().all(Result::is_err) && !node.is_stalled(shard));
-    // Each asks four times by itself, and one of them every 20 ms; the rest is for what the nodes ask anyway.
-    let (asked, most) = (world.leaders_asked.load(Relaxed) - before, 4 * WRITES + began.elapsed().as_millis() as usize / 20);
-    assert!(asked <= 2 * most, "{asked} times");
+    let mut cluster = TestCluster::new(&["storage", "storage", "storage", "ingest"], 1);
+    cluster.start(&[0, 1, 2, 3], Some(3)).await;
+    let (shard, table, node) = (ShardId(0), cluster.create_table().await, cluster.node(3).clone());
+    cluster.kill(1);
+    cluster.kill(2);
+    wait_for("the last replica to lose leadership", || async { cluster.node(0).read(shard).await.err() }).await;
+    let (before, start) = (cluster.status_probes.load(Relaxed), Instant::now());
+    let writes = (0..WRITES).map(|i| node.write(shard, shard_write(&node, &table, i as u64, "phone-1", &[(1, 1.0)]).1));
+    let stalled = wait_for("the shard to be stalled", || async { node.is_stalled(shard).then_some(()) });
+    let (results, ()) = tokio::join!(futures::future::join_all(writes), stalled);
+    assert!(results.iter().all(Result::is_err) && !node.is_stalled(shard));
+    // Each write probes four times itself, and one of them probes every 20 ms. The margin covers
+    // the nodes' background probes.
+    let (probes, limit) = (cluster.status_probes.load(Relaxed) - before, 4 * WRITES + start.elapsed().as_millis() as usize / 20);
+    assert!(probes <= 2 * limit, "{probes} probes");
 }
 
-/// Whoever leads a shard gives it back to the first of its places after a while.
+/// Normally, a leader transfers the shard back to its preferred leader after a while.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_has_handed_over_is_handed_nothing_until_it_starts_again() {
-    let mut world = World::new(&["storage", "storage", "storage"], 2);
-    world.start(&[0, 1, 2], Some(3)).await;
+async fn cordoned_node_gets_no_leadership_until_it_restarts() {
+    let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 2);
+    cluster.start(&[0, 1, 2], Some(3)).await;
     let (shard, other) = (ShardId(0), ShardId(1));
-    let first = |world: &World, shard| (0..3).find(|i| world.node(*i).node_id() == world.node(0).replicas(shard)[0]).unwrap();
-    let leads = async |world: &World, shard, node: usize| {
-        wait("the first to lead", || async { (world.leader(shard).await == node).then_some(()) }).await;
+    let preferred_leader =
+        |cluster: &TestCluster, shard| (0..3).find(|i| cluster.node(*i).node_id() == cluster.node(0).replicas(shard)[0]).unwrap();
+    let wait_for_leader = async |cluster: &TestCluster, shard, node: usize| {
+        wait_for("the preferred leader to be elected", || async { (cluster.wait_for_leader(shard).await == node).then_some(()) }).await;
     };
-    let (resting, of_other) = (first(&world, shard), first(&world, other));
-    assert_ne!(resting, of_other);
-    leads(&world, shard, resting).await;
-    leads(&world, other, of_other).await;
-    world.node(resting).hand_over().await;
-    wait("it to lead nothing", || async { world.node(resting).leads().is_empty().then_some(()) }).await;
+    let (cordoned, other_leader) = (preferred_leader(&cluster, shard), preferred_leader(&cluster, other));
+    assert_ne!(cordoned, other_leader);
+    wait_for_leader(&cluster, shard, cordoned).await;
+    wait_for_leader(&cluster, other, other_leader).await;
+    cluster.node(cordoned).transfer_leadership().await;
+    wait_for("the node to lead no group", || async { cluster.node(cordoned).led_groups().is_empty().then_some(()) }).await;
 
-    // The other shard is led by another for a while and given back: by then the first one would have been given back too.
-    let node = world.node(resting).clone();
-    let were = node.replicas(other);
-    let third = (0..3).find(|i| ![resting, of_other].contains(i)).unwrap();
-    let mut elsewhere = were.clone();
-    elsewhere.sort_by_key(|id| *id != world.node(third).node_id());
-    node.place(other, were.clone(), elsewhere.clone()).await.unwrap();
-    leads(&world, other, third).await;
-    node.place(other, elsewhere, were).await.unwrap();
-    leads(&world, other, of_other).await;
-    assert_ne!(world.leader(shard).await, resting);
+    // Move the other shard's leadership away and back. By then, the first shard would have been
+    // transferred back too.
+    let node = cluster.node(cordoned).clone();
+    let original = node.replicas(other);
+    let third = (0..3).find(|i| ![cordoned, other_leader].contains(i)).unwrap();
+    let mut reordered = original.clone();
+    reordered.sort_by_key(|id| *id != cluster.node(third).node_id());
+    node.set_placement(other, original.clone(), reordered.clone()).await.unwrap();
+    wait_for_leader(&cluster, other, third).await;
+    node.set_placement(other, reordered, original).await.unwrap();
+    wait_for_leader(&cluster, other, other_leader).await;
+    assert_ne!(cluster.wait_for_leader(shard).await, cordoned);
 
-    world.kill(resting);
-    world.start(&[resting], None).await;
-    leads(&world, shard, resting).await;
+    cluster.kill(cordoned);
+    cluster.start(&[cordoned], None).await;
+    wait_for_leader(&cluster, shard, cordoned).await;
 }
 
-/// Whoever stops one node after the other stops the next one once this one is ready.
+/// A rolling restart stops the next node as soon as this one is ready.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_is_ready_when_it_has_what_was_written_while_it_was_away() {
-    let mut world = World::new(&["storage", "storage", "storage"], 1);
-    world.start(&[0, 1, 2], Some(3)).await;
-    let (shard, table, mut rows) = (ShardId(0), world.table().await, Rows::new());
-    write(world.node(0), &table, 0, 0..40, &mut rows).await;
-    let leader = world.leader(shard).await;
-    let (away, other) = ((leader + 1) % 3, (leader + 2) % 3);
-    let (id, asks) = (world.node(away).node_id(), world.node(other).clone());
-    world.kill(away);
-    write(world.node(leader), &table, 1, 0..40, &mut rows).await;
+async fn node_is_ready_only_after_catching_up() {
+    let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
+    cluster.start(&[0, 1, 2], Some(3)).await;
+    let (shard, table, mut rows) = (ShardId(0), cluster.create_table().await, Rows::new());
+    write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
+    let leader = cluster.wait_for_leader(shard).await;
+    let (offline, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    let (id, client) = (cluster.node(offline).node_id(), cluster.node(other).clone());
+    cluster.kill(offline);
+    write_points(cluster.node(leader), &table, 1, 0..40, &mut rows).await;
 
-    // It hears from its leader only when its replica has been open for a while.
-    let late = world.late.clone();
-    late.send_replace(HashSet::from([(world.node(leader).node_id().to_string(), away)]));
+    // Delay the leader's messages until the replica has been open for a while.
+    let delayed_links = cluster.delayed_links.clone();
+    delayed_links.send_replace(HashSet::from([(cluster.node(leader).node_id().to_string(), offline)]));
     let is_open = || async {
-        let answer = asks.peers()?.call(id, Lane::Asks, &format!("/peer/v1/shards/{shard}/leader"), "").await.ok()?;
-        let leading: serde_json::Value = serde_json::from_slice(&answer).expect("it is JSON");
-        (!leading["replica"].is_null()).then_some(())
+        let response = client.peers()?.call(id, ConnectionClass::Requests, &format!("/peer/v1/shards/{shard}/leader"), "").await.ok()?;
+        let status: serde_json::Value = serde_json::from_slice(&response).expect("valid JSON");
+        (!status["replica"].is_null()).then_some(())
     };
-    let again = [away];
-    tokio::join!(world.start(&again, None), async {
-        wait("its replica to be open", is_open).await;
-        late.send_replace(HashSet::new());
+    let restarted = [offline];
+    tokio::join!(cluster.start(&restarted, None), async {
+        wait_for("the replica to open", is_open).await;
+        delayed_links.send_replace(HashSet::new());
     });
-    let (view, _) = world.node(away).read_stale(shard).unwrap();
-    assert_eq!(rows_of(&view, &table), rows);
+    let (view, _) = cluster.node(offline).read_stale(shard).unwrap();
+    assert_eq!(scan_rows(&view, &table), rows);
 }
 
-/// A leader that took up its term again would not know what it had committed, and read less than it has acknowledged.
+/// A leader that resumed its old term would not know its commit index and could return less than it
+/// had acknowledged.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_is_killed_and_starts_again_at_once_reads_all_that_it_has_acknowledged() {
-    let mut world = World::new(&["storage", "storage", "storage", "ingest"], 1);
-    world.start(&[0, 1, 2, 3], Some(3)).await;
-    let (shard, table, mut rows) = (ShardId(0), world.table().await, Rows::new());
+async fn quickly_restarted_leader_reads_all_acknowledged_writes() {
+    let mut cluster = TestCluster::new(&["storage", "storage", "storage", "ingest"], 1);
+    cluster.start(&[0, 1, 2, 3], Some(3)).await;
+    let (shard, table, mut rows) = (ShardId(0), cluster.create_table().await, Rows::new());
     for round in 0..5 {
-        write(world.node(3), &table, round, 0..40, &mut rows).await;
-        let leader = world.leader(shard).await;
-        world.kill(leader);
-        world.start(&[leader], None).await;
-        let nodes: Vec<_> = (0..3).map(|i| world.node(i).clone()).collect();
-        let view = wait("somebody who reads", || async {
+        write_points(cluster.node(3), &table, round, 0..40, &mut rows).await;
+        let leader = cluster.wait_for_leader(shard).await;
+        cluster.kill(leader);
+        cluster.start(&[leader], None).await;
+        let nodes: Vec<_> = (0..3).map(|i| cluster.node(i).clone()).collect();
+        let view = wait_for("a successful read", || async {
             let mut reads: Vec<_> = nodes.iter().map(|node| Box::pin(node.read(shard))).collect();
             while !reads.is_empty() {
                 let (read, _, others) = futures::future::select_all(reads).await;
@@ -163,44 +167,45 @@ async fn a_leader_that_is_killed_and_starts_again_at_once_reads_all_that_it_has_
             None
         })
         .await;
-        assert_eq!(rows_of(&view, &table), rows, "round {round}");
+        assert_eq!(scan_rows(&view, &table), rows, "round {round}");
     }
 }
 
-/// Whoever reads has asked the others whether it still leads, and one that was deposed a moment ago does not know it yet.
+/// A read must confirm leadership with a quorum, because a leader that was just deposed does not
+/// know it yet.
 #[tokio::test(flavor = "multi_thread")]
-async fn no_view_lacks_an_acknowledged_write_while_leadership_moves() {
+async fn reads_are_linearizable_during_leadership_transfers() {
     const ROUNDS: i64 = 20;
-    let mut world = World::new(&["storage", "storage", "storage"], 1);
-    world.start(&[0, 1, 2], Some(3)).await;
-    let (shard, table) = (ShardId(0), world.table().await);
-    let nodes: Vec<_> = (0..3).map(|i| world.node(i).clone()).collect();
-    let (kept, seen) = (watch::Sender::new(0), AtomicUsize::new(0));
+    let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
+    cluster.start(&[0, 1, 2], Some(3)).await;
+    let (shard, table) = (ShardId(0), cluster.create_table().await);
+    let nodes: Vec<_> = (0..3).map(|i| cluster.node(i).clone()).collect();
+    let (acknowledged, reads_done) = (watch::Sender::new(0), AtomicUsize::new(0));
     let writing = async {
         let mut rows = Rows::new();
         for round in 0..ROUNDS {
-            write(&nodes[round as usize % 3], &table, round, 0..1, &mut rows).await;
-            kept.send_replace(rows.len());
-            // Each round has been seen by somebody, and every few rounds another leads.
-            let seen_before = seen.load(Relaxed);
-            wait("a view", || async { (seen.load(Relaxed) > seen_before + 3).then_some(()) }).await;
+            write_points(&nodes[round as usize % 3], &table, round, 0..1, &mut rows).await;
+            acknowledged.send_replace(rows.len());
+            // Make sure that each round is read, and change the leader every few rounds.
+            let reads_before = reads_done.load(Relaxed);
+            wait_for("a read", || async { (reads_done.load(Relaxed) > reads_before + 3).then_some(()) }).await;
             if round % 3 == 0 {
-                nodes[world.leader(shard).await].hand_over().await;
+                nodes[cluster.wait_for_leader(shard).await].transfer_leadership().await;
             }
         }
-        kept.send_replace(usize::MAX);
+        acknowledged.send_replace(usize::MAX);
     };
     let reading = nodes.iter().map(|node| async {
         loop {
-            let before = *kept.borrow();
+            let before = *acknowledged.borrow();
             if before == usize::MAX {
                 return;
             }
             match node.read(shard).await {
                 Ok(view) => {
-                    let rows = rows_of(&view, &table).len();
-                    assert!(rows >= before, "a view has {rows} rows, and {before} were acknowledged before it was asked for");
-                    seen.fetch_add(1, Relaxed);
+                    let rows = scan_rows(&view, &table).len();
+                    assert!(rows >= before, "a view has {rows} rows, but {before} were acknowledged before the read");
+                    reads_done.fetch_add(1, Relaxed);
                 }
                 Err(_) => tokio::task::yield_now().await,
             }
@@ -210,372 +215,384 @@ async fn no_view_lacks_an_acknowledged_write_while_leadership_moves() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_follower_whose_disk_is_full_waits_and_goes_on_when_there_is_room() {
-    let mut world = World::new(&["storage", "storage", "storage"], 1);
-    // A log is let go of from 4 MiB on.
-    (world.flush_bytes, world.kept_log_bytes) = (1 << 20, 0);
-    world.start(&[0, 1, 2], Some(3)).await;
-    let table = world.table().await;
+async fn follower_with_a_full_disk_stalls_and_resumes() {
+    let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
+    // The WAL is purged once it exceeds 4 MiB.
+    (cluster.flush_bytes, cluster.retained_log_bytes) = (1 << 20, 0);
+    cluster.start(&[0, 1, 2], Some(3)).await;
+    let table = cluster.create_table().await;
     let mut rows = Rows::new();
-    write(world.node(0), &table, 0, 0..40, &mut rows).await;
-    let leader = world.leader(ShardId(0)).await;
+    write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
+    let leader = cluster.wait_for_leader(ShardId(0)).await;
     let full = (leader + 1) % 3;
-    let used: u64 = world.hosts[full].disk.files().iter().map(|(_, bytes)| bytes).sum();
-    world.hosts[full].disk.set_capacity(used);
-    // More than its log's segments hold.
-    let (mut round, node) = (1, world.node(leader).clone());
-    let behind = |world: &World| rows_of(&world.node(full).read_stale(ShardId(0)).unwrap().0, &table).len();
+    let used: u64 = cluster.hosts[full].disk.files().iter().map(|(_, bytes)| bytes).sum();
+    cluster.hosts[full].disk.set_capacity(used);
+    // Write more than the follower's preallocated WAL segments can hold.
+    let (mut round, node) = (1, cluster.node(leader).clone());
+    let follower_rows = |cluster: &TestCluster| scan_rows(&cluster.node(full).read_stale(ShardId(0)).unwrap().0, &table).len();
     loop {
         for _ in 0..20 {
-            write(&node, &table, round, 0..400, &mut rows).await;
+            write_points(&node, &table, round, 0..400, &mut rows).await;
             round += 1;
         }
         node.flush(None).await.unwrap();
-        if behind(&world) + 4_000 < rows.len() {
+        if follower_rows(&cluster) + 4_000 < rows.len() {
             break;
         }
-        assert!(round < 10_000, "its disk is never full");
+        assert!(round < 10_000, "the follower's disk never filled up");
     }
-    assert_eq!(world.rows(&table).await.len(), rows.len());
-    let stalled = async || node.figures().await.0.swap_remove(0).stalled;
-    let told = wait("others to tell of it", || async { Some(stalled().await).filter(|told| !told.is_empty()) }).await;
-    assert_eq!(told.keys().collect::<Vec<_>>(), [&world.node(full).this_node().name]);
-    assert!(told.values().all(|why| why.contains("is full")), "{told:?}");
+    assert_eq!(cluster.read_rows(&table).await.len(), rows.len());
+    let stalled = async || node.cluster_shard_stats().await.0.swap_remove(0).stalled;
+    let reports = wait_for("the stall to be reported", || async { Some(stalled().await).filter(|reports| !reports.is_empty()) }).await;
+    assert_eq!(reports.keys().collect::<Vec<_>>(), [&cluster.node(full).this_node().name]);
+    assert!(reports.values().all(|reason| reason.contains("is full")), "{reports:?}");
 
-    // Its leader does not keep the log for it.
+    // The leader does not retain its WAL for the stalled follower.
     let points: Vec<(i64, f64)> = (0..20_000).map(|time| (time, (time as f64).sin())).collect();
     for sequence in 0..30 {
-        let part = part(&node, &table, 1_000_000_000 + sequence, "phone-x", &points).1;
-        wait("room in memory", || async { node.write(ShardId(0), part.clone()).await.ok() }).await;
+        let request = shard_write(&node, &table, 1_000_000_000 + sequence, "phone-x", &points).1;
+        wait_for("memtable capacity", || async { node.write(ShardId(0), request.clone()).await.ok() }).await;
     }
     rows.extend(points.into_iter().map(|(time, celsius)| (("phone-x".to_owned(), NOW.0 + time), celsius)));
-    let log = || node.shard_status()[0].wal_bytes;
-    wait("the leader to let go of its log", || async { (log() < 7 << 20).then_some(()) }).await;
-    world.hosts[full].disk.set_capacity(u64::MAX);
-    has_all(world.node(full), &table, &rows).await;
-    wait("nobody to be stalled", || async { stalled().await.is_empty().then_some(()) }).await;
-    write(&node, &table, round, 0..40, &mut rows).await;
-    has_all(world.node(full), &table, &rows).await;
+    let wal_bytes = || node.shard_status()[0].wal_bytes;
+    wait_for("the leader to purge its WAL", || async { (wal_bytes() < 7 << 20).then_some(()) }).await;
+    cluster.hosts[full].disk.set_capacity(u64::MAX);
+    wait_for_rows(cluster.node(full), &table, &rows).await;
+    wait_for("the stall to clear", || async { stalled().await.is_empty().then_some(()) }).await;
+    write_points(&node, &table, round, 0..40, &mut rows).await;
+    wait_for_rows(cluster.node(full), &table, &rows).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_whose_disk_hangs_gives_way_and_leads_again_when_the_disk_goes_on() {
-    let mut world = World::new(&["storage", "storage", "storage"], 1);
-    world.start(&[0, 1, 2], Some(3)).await;
-    let (table, mut rows, shard) = (world.table().await, Rows::new(), ShardId(0));
-    write(world.node(0), &table, 0, 0..40, &mut rows).await;
-    let first = (0..3).find(|&i| world.node(i).node_id() == world.node(i).replicas(shard)[0]).unwrap();
-    let (node, other) = (world.node(first).clone(), world.node((first + 1) % 3));
-    let is_led_by_first = async || world.leader(shard).await == first;
-    wait("the first to lead", || async { is_led_by_first().await.then_some(()) }).await;
-    let hanging = world.hosts[first].syncing.shut();
+async fn leader_with_a_stalled_disk_steps_down_until_it_recovers() {
+    let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
+    cluster.start(&[0, 1, 2], Some(3)).await;
+    let (table, mut rows, shard) = (cluster.create_table().await, Rows::new(), ShardId(0));
+    write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
+    let preferred = (0..3).find(|&i| cluster.node(i).node_id() == cluster.node(i).replicas(shard)[0]).unwrap();
+    let (node, other) = (cluster.node(preferred).clone(), cluster.node((preferred + 1) % 3));
+    let preferred_is_leader = async || cluster.wait_for_leader(shard).await == preferred;
+    wait_for("the preferred leader to be elected", || async { preferred_is_leader().await.then_some(()) }).await;
+    let stall = cluster.hosts[preferred].sync_gate.close();
     let flush = tokio::spawn(async move { node.flush(None).await });
-    wait("another to lead", || async { (!is_led_by_first().await).then_some(()) }).await;
-    write(other, &table, 1, 0..40, &mut rows).await;
-    wait("a flush by another", || async { tokio::time::timeout(Duration::from_secs(10), other.flush(None)).await.ok()?.ok() }).await;
-    drop(hanging);
+    wait_for("a new leader", || async { (!preferred_is_leader().await).then_some(()) }).await;
+    write_points(other, &table, 1, 0..40, &mut rows).await;
+    wait_for("a flush by the new leader", || async { tokio::time::timeout(Duration::from_secs(10), other.flush(None)).await.ok()?.ok() })
+        .await;
+    drop(stall);
     flush.await.unwrap().unwrap();
-    wait("the first to lead again", || async { is_led_by_first().await.then_some(()) }).await;
-    assert_eq!(world.rows(&table).await, rows);
+    wait_for("the preferred leader to be re-elected", || async { preferred_is_leader().await.then_some(()) }).await;
+    assert_eq!(cluster.read_rows(&table).await, rows);
 }
 
-/// A firewall lets nothing in. Its own connections go on, and with them its heartbeats.
+/// A firewall blocks inbound connections. Outbound connections, and thus heartbeats, still work.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_nobody_can_connect_to_gives_way() {
-    let mut world = World::new(&["storage", "storage", "storage"], 1);
-    world.start(&[0, 1, 2], Some(3)).await;
-    let (table, mut rows, shard) = (world.table().await, Rows::new(), ShardId(0));
-    let shut = world.leader(shard).await;
-    world.hosts[shut].running.as_ref().unwrap().closing.send(true).unwrap();
-    let (shut_id, other) = (world.node(shut).node_id(), world.node((shut + 1) % 3));
-    wait("another to lead", || async { other.leader(shard).filter(|leader| *leader != shut_id) }).await;
-    wait("a decision", || async { other.create_database("another", None, None).await.ok() }).await;
-    write(other, &table, 0, 0..40, &mut rows).await;
-    has_all(other, &table, &rows).await;
+async fn leader_without_inbound_connectivity_steps_down() {
+    let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
+    cluster.start(&[0, 1, 2], Some(3)).await;
+    let (table, mut rows, shard) = (cluster.create_table().await, Rows::new(), ShardId(0));
+    let firewalled = cluster.wait_for_leader(shard).await;
+    cluster.hosts[firewalled].running.as_ref().unwrap().shutdown_tx.send(true).unwrap();
+    let (firewalled_id, other) = (cluster.node(firewalled).node_id(), cluster.node((firewalled + 1) % 3));
+    wait_for("a new leader", || async { other.leader(shard).filter(|leader| *leader != firewalled_id) }).await;
+    wait_for("a metadata commit", || async { other.create_database("another", None, None).await.ok() }).await;
+    write_points(other, &table, 0, 0..40, &mut rows).await;
+    wait_for_rows(other, &table, &rows).await;
 }
 
-/// Its connections stay, and the first storage node that it would ask answers nothing.
+/// The first storage node that would be contacted keeps its connections open but never responds.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_without_a_member_gets_past_a_storage_node_that_hangs() {
-    let mut world = World::new(&["storage", "storage", "storage", "ingest"], 1);
-    world.start(&[0, 1, 2, 3], Some(3)).await;
-    let first = (0..3).min_by_key(|&i| world.node(i).node_id()).unwrap();
-    wait("another to lead", || async {
-        world.node(first).hand_over().await;
-        world.node(first).leads().is_empty().then_some(())
+async fn stateless_node_skips_an_unresponsive_storage_node() {
+    let mut cluster = TestCluster::new(&["storage", "storage", "storage", "ingest"], 1);
+    cluster.start(&[0, 1, 2, 3], Some(3)).await;
+    let first = (0..3).min_by_key(|&i| cluster.node(i).node_id()).unwrap();
+    wait_for("a new leader", || async {
+        cluster.node(first).transfer_leadership().await;
+        cluster.node(first).led_groups().is_empty().then_some(())
     })
     .await;
-    world.let_hear(|from, to| from != first && to != first);
-    world.kill(3);
-    world.start(&[3], None).await;
-    wait("a decision", || async { world.node(3).create_database(DATABASE, None, None).await.ok() }).await;
+    cluster.set_connectivity(|from, to| from != first && to != first);
+    cluster.kill(3);
+    cluster.start(&[3], None).await;
+    wait_for("a metadata commit", || async { cluster.node(3).create_database(DATABASE, None, None).await.ok() }).await;
 }
 
-/// The storage nodes are not told to join it, and it knows only one name that leads to them.
+/// The running node is not in the storage nodes' join list, and knows only one address that leads
+/// to them.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_running_node_finds_storage_nodes_that_have_all_come_back_at_other_addresses() {
-    let mut world = World::new(&["storage", "storage", "ingest", "storage"], 1);
-    world.start(&[0, 1, 2], Some(2)).await;
+async fn running_node_rediscovers_storage_nodes_at_new_addresses() {
+    let mut cluster = TestCluster::new(&["storage", "storage", "ingest", "storage"], 1);
+    cluster.start(&[0, 1, 2], Some(2)).await;
     for i in [0, 1] {
-        world.kill(i);
+        cluster.kill(i);
     }
-    let mut elsewhere = World::new(&["storage"; 2], 1).hosts;
-    elsewhere[0] = world.hosts.pop().unwrap();
-    for (host, new) in world.hosts.iter_mut().zip(elsewhere) {
+    let mut reordered = TestCluster::new(&["storage"; 2], 1).hosts;
+    reordered[0] = cluster.hosts.pop().unwrap();
+    for (host, new) in cluster.hosts.iter_mut().zip(reordered) {
         (host.listener, host.address) = (new.listener, new.address);
     }
-    world.hosts[2].address = world.hosts[0].address.clone();
-    world.start(&[0, 1], None).await;
-    wait("it has found them", || async { world.node(2).refresh().await.ok() }).await;
+    cluster.hosts[2].address = cluster.hosts[0].address.clone();
+    cluster.start(&[0, 1], None).await;
+    wait_for("the storage nodes to be rediscovered", || async { cluster.node(2).refresh().await.ok() }).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_without_a_member_finds_whoever_leads_the_metadata_now() {
-    let mut world = World::new(&["storage", "storage", "ingest"], 1);
-    world.start(&[0, 1, 2], Some(2)).await;
-    let leader = || (0..2).find(|&i| world.node(i).leads().iter().any(|group| group.contains("metadata")));
+async fn stateless_node_follows_metadata_leader_changes() {
+    let mut cluster = TestCluster::new(&["storage", "storage", "ingest"], 1);
+    cluster.start(&[0, 1, 2], Some(2)).await;
+    let leader = || (0..2).find(|&i| cluster.node(i).led_groups().iter().any(|group| group.contains("metadata")));
     for name in ["one", "two", "three"] {
-        world.node(2).create_database(name, None, None).await.expect("it finds the leader");
-        let before = wait("a leader", || async { leader() }).await;
-        world.node(before).hand_over().await;
-        wait("another leader", || async { leader().filter(|now| *now != before) }).await;
+        cluster.node(2).create_database(name, None, None).await.expect("the metadata leader is found");
+        let before = wait_for("a leader", || async { leader() }).await;
+        cluster.node(before).transfer_leadership().await;
+        wait_for("another leader", || async { leader().filter(|now| *now != before) }).await;
     }
-    world.node(2).create_database("four", None, None).await.expect("it finds the leader");
+    cluster.node(2).create_database("four", None, None).await.expect("the metadata leader is found");
 }
 
-/// Its own writes are refused until then, and an ingest node that knew it as the leader learns of the other one.
+/// The leader rejects writes until the transfer, and an ingest node that cached it as the leader
+/// finds the new one.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_whose_disk_is_full_gives_its_shard_to_another() {
-    let mut world = World::new(&["storage", "storage", "storage", "ingest"], 1);
-    world.start(&[0, 1, 2, 3], Some(3)).await;
-    let table = world.table().await;
+async fn leader_with_a_full_disk_steps_down() {
+    let mut cluster = TestCluster::new(&["storage", "storage", "storage", "ingest"], 1);
+    cluster.start(&[0, 1, 2, 3], Some(3)).await;
+    let table = cluster.create_table().await;
     let mut rows = Rows::new();
-    write(world.node(3), &table, 0, 0..10, &mut rows).await;
-    let full = world.leader(ShardId(0)).await;
-    let used = world.hosts[full].disk.files().iter().map(|(_, bytes)| bytes).sum();
-    world.hosts[full].disk.set_capacity(used);
-    wait("another leader", || async { (world.leader(ShardId(0)).await != full).then_some(()) }).await;
-    write(world.node(3), &table, 2, 0..10, &mut rows).await;
-    assert_eq!(world.rows(&table).await, rows);
+    write_points(cluster.node(3), &table, 0, 0..10, &mut rows).await;
+    let full = cluster.wait_for_leader(ShardId(0)).await;
+    let used = cluster.hosts[full].disk.files().iter().map(|(_, bytes)| bytes).sum();
+    cluster.hosts[full].disk.set_capacity(used);
+    wait_for("another leader", || async { (cluster.wait_for_leader(ShardId(0)).await != full).then_some(()) }).await;
+    write_points(cluster.node(3), &table, 2, 0..10, &mut rows).await;
+    assert_eq!(cluster.read_rows(&table).await, rows);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_is_out_of_inodes_gives_its_shard_to_another() {
-    let mut world = World::new(&["storage", "storage", "storage"], 1);
-    world.start(&[0, 1, 2], Some(3)).await;
-    let (table, mut rows, shard) = (world.table().await, Rows::new(), ShardId(0));
-    write(world.node(0), &table, 0, 0..10, &mut rows).await;
-    let full = world.leader(shard).await;
-    world.hosts[full].disk.refuse_new_files("/data/shards/0/data".as_ref(), std::io::ErrorKind::StorageFull);
-    wait("another leader", || async {
-        // Its flushes fail; that of the next leader does not.
-        let _ = world.node(full).flush(None).await;
-        (world.leader(shard).await != full).then_some(())
+async fn leader_that_is_out_of_inodes_steps_down() {
+    let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
+    cluster.start(&[0, 1, 2], Some(3)).await;
+    let (table, mut rows, shard) = (cluster.create_table().await, Rows::new(), ShardId(0));
+    write_points(cluster.node(0), &table, 0, 0..10, &mut rows).await;
+    let full = cluster.wait_for_leader(shard).await;
+    cluster.hosts[full].disk.fail_file_creation("/data/shards/0/data".as_ref(), std::io::ErrorKind::StorageFull);
+    wait_for("another leader", || async {
+        // Flushes fail on this node but succeed on the next leader.
+        let _ = cluster.node(full).flush(None).await;
+        (cluster.wait_for_leader(shard).await != full).then_some(())
     })
     .await;
-    write(world.node(0), &table, 1, 0..10, &mut rows).await;
-    assert_eq!(world.rows(&table).await, rows);
+    write_points(cluster.node(0), &table, 1, 0..10, &mut rows).await;
+    assert_eq!(cluster.read_rows(&table).await, rows);
 }
 
-/// One follower gets files so slowly that nobody waits for it: it applies their edits without them and asks again.
+/// One follower fetches files so slowly that the leader does not wait for it. It applies the
+/// manifest edits without the files and requests them again.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_file_that_is_asked_for_again_while_it_arrives_is_received_once() {
-    let mut world = World::new(&["storage", "storage", "storage"], 1);
-    world.start(&[0, 1, 2], Some(3)).await;
-    let (table, mut rows) = (world.table().await, Rows::new());
-    let leader = world.leader(ShardId(0)).await;
+async fn concurrent_requests_for_a_file_download_it_once() {
+    let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
+    cluster.start(&[0, 1, 2], Some(3)).await;
+    let (table, mut rows) = (cluster.create_table().await, Rows::new());
+    let leader = cluster.wait_for_leader(ShardId(0)).await;
     let slow = (leader + 1) % 3;
-    world.files_held.send_replace(HashSet::from([world.node(slow).node_id().to_string()]));
+    cluster.blocked_downloads.send_replace(HashSet::from([cluster.node(slow).node_id().to_string()]));
     for round in 0..2 {
-        write(world.node(0), &table, round, 0..40, &mut rows).await;
-        world.node(leader).flush(None).await.unwrap();
+        write_points(cluster.node(0), &table, round, 0..40, &mut rows).await;
+        cluster.node(leader).flush(None).await.unwrap();
     }
-    let files = world.hosts[slow].disk.files();
-    let arriving = files.iter().filter(|(path, _)| path.starts_with("/data/shards/0/data/incoming")).count();
-    world.files_held.send_replace(HashSet::new());
-    assert_eq!(arriving, 2, "{files:?}");
-    wait("the slow one to have both", || async { (world.node(slow).files() == world.node(leader).files()).then_some(()) }).await;
-    assert_eq!(rows_of(&world.node(slow).read_stale(ShardId(0)).unwrap().0, &table), rows);
+    let files = cluster.hosts[slow].disk.files();
+    let incoming = files.iter().filter(|(path, _)| path.starts_with("/data/shards/0/data/incoming")).count();
+    cluster.blocked_downloads.send_replace(HashSet::new());
+    assert_eq!(incoming, 2, "{files:?}");
+    wait_for("the slow follower to have both files", || async {
+        (cluster.node(slow).files() == cluster.node(leader).files()).then_some(())
+    })
+    .await;
+    assert_eq!(scan_rows(&cluster.node(slow).read_stale(ShardId(0)).unwrap().0, &table), rows);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_was_away_for_longer_than_the_log_gets_the_files() {
-    let mut world = World::new(&["storage", "storage", "storage"], 1);
-    world.start(&[0, 1, 2], Some(3)).await;
-    let table = world.table().await;
+async fn member_behind_the_purged_log_catches_up_from_files() {
+    let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
+    cluster.start(&[0, 1, 2], Some(3)).await;
+    let table = cluster.create_table().await;
     let shard = ShardId(0);
     let mut rows = Rows::new();
-    write(world.node(0), &table, 0, 0..40, &mut rows).await;
-    let away = (0..3).find(|i| Some(world.node(*i).node_id()) != world.node(0).leader(shard)).unwrap();
-    world.kill(away);
-    let here = (away + 1) % 3;
+    write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
+    let offline = (0..3).find(|i| Some(cluster.node(*i).node_id()) != cluster.node(0).leader(shard)).unwrap();
+    cluster.kill(offline);
+    let online = (offline + 1) % 3;
     for round in 1..4 {
-        write(world.node(here), &table, round, 0..40, &mut rows).await;
-        world.node(here).flush(None).await.unwrap();
+        write_points(cluster.node(online), &table, round, 0..40, &mut rows).await;
+        cluster.node(online).flush(None).await.unwrap();
     }
-    world.node(here).compact(None).await.unwrap();
-    write(world.node(here), &table, 9, 0..40, &mut rows).await;
-    world.start(&[away], None).await;
-    let node = world.node(away).clone();
-    wait("it has everything", || async {
+    cluster.node(online).compact(None).await.unwrap();
+    write_points(cluster.node(online), &table, 9, 0..40, &mut rows).await;
+    cluster.start(&[offline], None).await;
+    let node = cluster.node(offline).clone();
+    wait_for("the member to catch up", || async {
         let (view, _) = node.read_stale(shard).ok()?;
-        (rows_of(&view, &table) == rows && !node.files().is_empty()).then_some(())
+        (scan_rows(&view, &table) == rows && !node.files().is_empty()).then_some(())
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_minority_acknowledges_nothing_and_a_majority_goes_on() {
-    let mut world = World::new(&["storage", "storage", "storage", "ingest", "ingest"], 1);
-    world.start(&[0, 1, 2, 3, 4], Some(3)).await;
-    let (shard, table, mut rows) = (ShardId(0), world.table().await, Rows::new());
-    write(world.node(3), &table, 0, 0..40, &mut rows).await;
+async fn only_the_quorum_side_of_a_partition_acknowledges_writes() {
+    let mut cluster = TestCluster::new(&["storage", "storage", "storage", "ingest", "ingest"], 1);
+    cluster.start(&[0, 1, 2, 3, 4], Some(3)).await;
+    let (shard, table, mut rows) = (ShardId(0), cluster.create_table().await, Rows::new());
+    write_points(cluster.node(3), &table, 0, 0..40, &mut rows).await;
 
-    // The leader is alone with an ingest node that does not know it yet.
-    let lonely = world.leader(shard).await;
-    let others: Vec<usize> = [0, 1, 2, 4].into_iter().filter(|i| *i != lonely).collect();
-    world.partition(&[&others, &[lonely, 3]]);
-    let late = part(world.node(3), &table, 77_000, "phone-77", &[(77, 1.5)]).1;
-    let (at_leader, at_ingest) = tokio::join!(world.node(lonely).write(shard, late.clone()), world.node(3).write(shard, late.clone()));
-    assert!(at_leader.is_err() && at_ingest.is_err(), "a minority has acknowledged");
-    assert!(world.node(lonely).read(shard).await.is_err(), "a minority says that it knows the newest");
+    // Isolate the leader together with an ingest node that has not noticed the partition.
+    let isolated = cluster.wait_for_leader(shard).await;
+    let others: Vec<usize> = [0, 1, 2, 4].into_iter().filter(|i| *i != isolated).collect();
+    cluster.partition(&[&others, &[isolated, 3]]);
+    let pending_write = shard_write(cluster.node(3), &table, 77_000, "phone-77", &[(77, 1.5)]).1;
+    let (at_leader, at_ingest) =
+        tokio::join!(cluster.node(isolated).write(shard, pending_write.clone()), cluster.node(3).write(shard, pending_write.clone()));
+    assert!(at_leader.is_err() && at_ingest.is_err(), "a minority acknowledged a write");
+    assert!(cluster.node(isolated).read(shard).await.is_err(), "a minority served a linearizable read");
     for round in 1..4 {
-        write(world.node(4), &table, round, 0..40, &mut rows).await;
+        write_points(cluster.node(4), &table, round, 0..40, &mut rows).await;
     }
 
-    // Nobody has a majority.
-    world.partition(&[&[0, 3], &[1, 4], &[2]]);
-    let writes = [3, 4].map(|i| world.node(i).write(shard, late.clone()));
+    // No side has a quorum.
+    cluster.partition(&[&[0, 3], &[1, 4], &[2]]);
+    let writes = [3, 4].map(|i| cluster.node(i).write(shard, pending_write.clone()));
     assert!(futures::future::join_all(writes).await.iter().all(Result::is_err));
 
-    world.heal();
-    wait("the same is sent until it is kept", || async { world.node(3).write(shard, late.clone()).await.ok() }).await;
+    cluster.heal();
+    wait_for("the retried write to succeed", || async { cluster.node(3).write(shard, pending_write.clone()).await.ok() }).await;
     rows.insert(("phone-77".to_owned(), NOW.0 + 77), 1.5);
-    write(world.node(3), &table, 4, 0..40, &mut rows).await;
-    assert_eq!(world.rows(&table).await, rows);
+    write_points(cluster.node(3), &table, 4, 0..40, &mut rows).await;
+    assert_eq!(cluster.read_rows(&table).await, rows);
 }
 
-/// What these nodes answer each other is answered on the one thread of this test, as heartbeats are.
+/// Peer requests are handled on this test's single thread, as heartbeats are.
 #[tokio::test]
-async fn who_leads_is_answered_without_waiting_for_the_disk() {
-    let mut world = World::new(&["storage", "ingest"], 1);
-    world.start(&[0], Some(1)).await;
-    world.start(&[1], None).await;
-    let peers = world.node(1).peers().expect("it has peers");
-    let asked = peers.call(world.node(0).node_id(), Lane::Asks, "/peer/v1/shards/7/leader", "");
-    asked.await.expect("it says that it has no replica");
-    let looker = world.lookers.lock().unwrap().get(Path::new("/data/shards/7")).copied();
-    assert!(looker.is_some_and(|looker| looker != std::thread::current().id()), "{looker:?}");
+async fn leader_probe_does_no_disk_io_on_the_rpc_thread() {
+    let mut cluster = TestCluster::new(&["storage", "ingest"], 1);
+    cluster.start(&[0], Some(1)).await;
+    cluster.start(&[1], None).await;
+    let peers = cluster.node(1).peers().expect("node has peers");
+    let call = peers.call(cluster.node(0).node_id(), ConnectionClass::Requests, "/peer/v1/shards/7/leader", "");
+    call.await.expect("the probe reports no replica");
+    let listing_thread = cluster.listing_threads.lock().unwrap().get(Path::new("/data/shards/7")).copied();
+    assert!(listing_thread.is_some_and(|listing_thread| listing_thread != std::thread::current().id()), "{listing_thread:?}");
 }
 
-/// It has made files that nobody fetches, and offers them again.
+/// The leader has written files that no follower fetches, and keeps retrying.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_is_cut_off_while_it_flushes_stops_all_the_same() {
-    let mut world = World::new(&["storage", "storage", "storage"], 1);
-    world.start(&[0, 1, 2], Some(3)).await;
-    let (table, mut rows) = (world.table().await, Rows::new());
-    write(world.node(0), &table, 0, 0..40, &mut rows).await;
-    let leader = world.leader(ShardId(0)).await;
-    let node = world.node(leader).clone();
-    world.files_refused.store(usize::MAX, Relaxed);
-    node.flush(None).await.expect_err("nobody fetches anything");
-    world.partition(&[&[leader], &[(leader + 1) % 3, (leader + 2) % 3]]);
-    tokio::time::timeout(PATIENCE, node.shutdown()).await.expect("it stops");
+async fn leader_partitioned_during_a_flush_can_shut_down() {
+    let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
+    cluster.start(&[0, 1, 2], Some(3)).await;
+    let (table, mut rows) = (cluster.create_table().await, Rows::new());
+    write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
+    let leader = cluster.wait_for_leader(ShardId(0)).await;
+    let node = cluster.node(leader).clone();
+    cluster.file_requests_to_fail.store(usize::MAX, Relaxed);
+    node.flush(None).await.expect_err("no follower can fetch files");
+    cluster.partition(&[&[leader], &[(leader + 1) % 3, (leader + 2) % 3]]);
+    tokio::time::timeout(TIMEOUT, node.shutdown()).await.expect("shutdown completes");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_group_that_is_ended_with_a_write_on_its_way_has_not_failed() {
-    let mut world = World::new(&["storage", "storage", "storage"], 1);
-    world.start(&[0, 1, 2], Some(3)).await;
-    let (shard, table) = (ShardId(0), world.table().await);
-    let leader = world.leader(shard).await;
-    let node = world.node(leader).clone();
-    write(&node, &table, 0, 0..1, &mut Rows::new()).await;
-    world.partition(&[&[leader], &[(leader + 1) % 3, (leader + 2) % 3]]);
-    let (written, ()) = tokio::join!(node.write(shard, part(&node, &table, 1, "phone-1", &[(1, 1.0)]).1), node.shutdown());
-    assert_eq!(written.expect_err("nobody has heard of it").kind(), model::ErrorKind::TryAgain);
+async fn shutdown_with_a_write_in_flight_is_not_a_replica_failure() {
+    let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
+    cluster.start(&[0, 1, 2], Some(3)).await;
+    let (shard, table) = (ShardId(0), cluster.create_table().await);
+    let leader = cluster.wait_for_leader(shard).await;
+    let node = cluster.node(leader).clone();
+    write_points(&node, &table, 0, 0..1, &mut Rows::new()).await;
+    cluster.partition(&[&[leader], &[(leader + 1) % 3, (leader + 2) % 3]]);
+    let (written, ()) = tokio::join!(node.write(shard, shard_write(&node, &table, 1, "phone-1", &[(1, 1.0)]).1), node.shutdown());
+    assert_eq!(written.expect_err("the write was not replicated").kind(), model::ErrorKind::Unavailable);
     let read = node.read_stale(shard).err();
     assert!(!matches!(read, Some(cluster::Error::Stopped { .. })), "{read:?}");
 }
 
-/// One follower hears nobody for a while, then only the old leader, whose term is over.
+/// A follower is isolated for a while and then receives messages only from the deposed leader.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_deposed_leader_that_is_heard_again_makes_no_rows_seem_young() {
-    let mut world = World::new(&["storage", "storage", "storage"], 1);
-    world.start(&[0, 1, 2], Some(3)).await;
-    let (shard, table, mut rows) = (ShardId(0), world.table().await, Rows::new());
-    write(world.node(0), &table, 1, 0..1, &mut rows).await;
+async fn heartbeats_of_a_deposed_leader_do_not_reset_staleness() {
+    let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
+    cluster.start(&[0, 1, 2], Some(3)).await;
+    let (shard, table, mut rows) = (ShardId(0), cluster.create_table().await, Rows::new());
+    write_points(cluster.node(0), &table, 1, 0..1, &mut rows).await;
     for i in 0..3 {
-        // Who lacks an entry that the follower has is never elected by it.
-        has_all(world.node(i), &table, &rows).await;
+        // The follower would not vote for a candidate that is missing one of its entries.
+        wait_for_rows(cluster.node(i), &table, &rows).await;
     }
-    let old = world.leader(shard).await;
+    let old = cluster.wait_for_leader(shard).await;
     let (new, follower) = ((old + 1) % 3, (old + 2) % 3);
-    world.let_hear(|from, to| (from, to) == (new, follower));
-    let [at_old, at_new, at_follower] = [old, new, follower].map(|i| world.node(i).clone());
-    wait("another leader", || async { (at_follower.leader(shard) == Some(at_new.node_id())).then_some(()) }).await;
-    // The old one does not have it, so nobody elects it again.
-    write(&at_new, &table, 0, 0..1, &mut rows).await;
+    cluster.set_connectivity(|from, to| (from, to) == (new, follower));
+    let [at_old, at_new, at_follower] = [old, new, follower].map(|i| cluster.node(i).clone());
+    wait_for("another leader", || async { (at_follower.leader(shard) == Some(at_new.node_id())).then_some(()) }).await;
+    // The old leader does not have this entry, so it cannot be re-elected.
+    write_points(&at_new, &table, 0, 0..1, &mut rows).await;
     let age = || at_follower.read_stale(shard).unwrap().1;
-    // The last one of the old leader would pass for silence at once, while one of the new leader is on its way.
+    // Wait for a heartbeat from the new leader. Otherwise the old leader's last heartbeat could
+    // satisfy the next wait while a newer one is in transit.
     let written = Instant::now();
-    wait("a sign of life of the new one", || async { age().filter(|age| *age < written.elapsed()) }).await;
-    world.let_hear(|_, _| false);
-    let before = wait("silence", || async { age().filter(|age| *age > Duration::from_millis(500)) }).await;
+    wait_for("a heartbeat from the new leader", || async { age().filter(|age| *age < written.elapsed()) }).await;
+    cluster.set_connectivity(|_, _| false);
+    let before = wait_for("heartbeats to stop", || async { age().filter(|age| *age > Duration::from_millis(500)) }).await;
 
     let since = Instant::now();
-    world.let_hear(|from, to| (from, to) == (old, follower));
-    wait("the old leader to be told", || async { (at_old.leader(shard) != Some(at_old.node_id())).then_some(()) }).await;
-    let passed = since.elapsed();
-    assert!(age().unwrap() >= before + passed, "{:?} old, and {before:?} {passed:?} ago", age());
+    cluster.set_connectivity(|from, to| (from, to) == (old, follower));
+    wait_for("the old leader to step down", || async { (at_old.leader(shard) != Some(at_old.node_id())).then_some(()) }).await;
+    let elapsed = since.elapsed();
+    assert!(age().unwrap() >= before + elapsed, "staleness is {:?}, but was {before:?} {elapsed:?} ago", age());
 }
 
-/// With two of five, the old leader and a follower do not hear that there is another.
+/// The old leader and one follower, two of five replicas, do not learn of the new leader.
 #[tokio::test(flavor = "multi_thread")]
-async fn rows_grow_old_where_a_leader_has_lost_its_majority() {
-    let mut world = World::new(&["storage"; 5], 1);
-    world.replicas = Some(5);
-    world.start(&[0, 1, 2, 3, 4], Some(5)).await;
-    let (shard, table, mut rows) = (ShardId(0), world.table().await, Rows::new());
-    write(world.node(0), &table, 0, 0..1, &mut rows).await;
-    let leader = world.leader(shard).await;
+async fn staleness_grows_when_the_leader_loses_its_quorum() {
+    let mut cluster = TestCluster::new(&["storage"; 5], 1);
+    cluster.replicas = Some(5);
+    cluster.start(&[0, 1, 2, 3, 4], Some(5)).await;
+    let (shard, table, mut rows) = (ShardId(0), cluster.create_table().await, Rows::new());
+    write_points(cluster.node(0), &table, 0, 0..1, &mut rows).await;
+    let leader = cluster.wait_for_leader(shard).await;
     let others: Vec<usize> = (1..5).map(|i| (leader + i) % 5).collect();
-    world.partition(&[&[leader, others[0]], &others[1..]]);
+    cluster.partition(&[&[leader, others[0]], &others[1..]]);
     for i in [leader, others[0]] {
-        let node = world.node(i);
-        wait("rows that are known to be old", || async { node.read_stale(shard).unwrap().1.filter(|age| *age > Duration::from_secs(1)) })
-            .await;
+        let node = cluster.node(i);
+        wait_for("staleness to exceed one second", || async {
+            node.read_stale(shard).unwrap().1.filter(|age| *age > Duration::from_secs(1))
+        })
+        .await;
     }
-    write(world.node(others[1]), &table, 1, 0..1, &mut rows).await;
+    write_points(cluster.node(others[1]), &table, 1, 0..1, &mut rows).await;
 }
 
-/// The others still know the old one by its address: what they send it must not be answered by the new one.
+/// Peers still associate the address with the old node. The new node must not respond to messages
+/// meant for it.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_empty_disk_under_an_old_name_is_a_new_replica_and_never_answers_for_the_old_one() {
-    let mut world = World::new(&["storage", "storage", "storage"], 2);
-    world.start(&[0, 1, 2], Some(3)).await;
-    let (table, mut rows) = (world.table().await, Rows::new());
+async fn empty_disk_under_an_old_name_is_a_new_replica() {
+    let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 2);
+    cluster.start(&[0, 1, 2], Some(3)).await;
+    let (table, mut rows) = (cluster.create_table().await, Rows::new());
     for round in 0..3 {
-        write(world.node(0), &table, round, 0..40, &mut rows).await;
-        let old = world.node(2).node_id();
-        world.kill(2);
-        world.hosts[2].disk = FaultyDisk::new(100 + round as u64);
-        world.start(&[2], None).await;
-        let new = world.node(2).node_id();
+        write_points(cluster.node(0), &table, round, 0..40, &mut rows).await;
+        let old = cluster.node(2).node_id();
+        cluster.kill(2);
+        cluster.hosts[2].disk = FaultInjectionFileSystem::new(100 + round as u64);
+        cluster.start(&[2], None).await;
+        let new = cluster.node(2).node_id();
         assert_ne!(new, old);
-        let node = world.node(2).clone();
-        wait("the new replicas have everything", || async {
-            let mut here = Rows::new();
+        let node = cluster.node(2).clone();
+        wait_for("the new replicas to catch up", || async {
+            let mut local_rows = Rows::new();
             for shard in node.shards() {
                 if !node.replicas(shard).contains(&new) || node.replicas(shard).contains(&old) {
                     return None;
                 }
-                here.extend(rows_of(&node.read_stale(shard).ok()?.0, &table));
+                local_rows.extend(scan_rows(&node.read_stale(shard).ok()?.0, &table));
             }
-            (here == rows).then_some(())
+            (local_rows == rows).then_some(())
         })
         .await;
     }
-    write(world.node(2), &table, 9, 0..40, &mut rows).await;
-    assert_eq!(world.rows(&table).await, rows);
+    write_points(cluster.node(2), &table, 9, 0..40, &mut rows).await;
+    assert_eq!(cluster.read_rows(&table).await, rows);
 }

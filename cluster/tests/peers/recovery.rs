@@ -1,162 +1,167 @@
-//! The metadata group has lost its majority for ever, and goes on at an operator's word.
+//! Unsafe recovery after the metadata group or a shard has permanently lost its quorum.
 
 use super::*;
 
-/// How many members vote in a group, as a node's member of it says.
-pub(super) async fn voters(asker: &Cluster, node: model::NodeId, path: &str) -> Option<usize> {
-    let peers = asker.peers().expect("it has peers");
-    let told = peers.call(node, cluster::peer::Lane::Asks, path, "").await.ok()?;
-    let told: serde_json::Value = serde_json::from_slice(&told).ok()?;
-    told["voters"].as_array().map(Vec::len)
+/// Returns the number of voters in a group, as reported by its member on `node`.
+pub(super) async fn voter_count(client: &Cluster, node: model::NodeId, path: &str) -> Option<usize> {
+    let peers = client.peers().expect("node has peers");
+    let status = peers.call(node, cluster::peer::ConnectionClass::Requests, path, "").await.ok()?;
+    let status: serde_json::Value = serde_json::from_slice(&status).ok()?;
+    status["voters"].as_array().map(Vec::len)
 }
 
-/// A table with one field.
-async fn another_table(node: &Cluster, name: &str) -> cluster::Result<Arc<TableSchema>> {
+/// Creates a table with one field.
+async fn add_table(node: &Cluster, name: &str) -> cluster::Result<Arc<TableSchema>> {
     let column = NewColumn { name: "volts".into(), field: Some(ColumnType::F64) };
-    let agreed = node.add_columns(DATABASE, vec![(name.into(), vec![column])]).await?;
-    assert!(agreed.refused.is_empty());
-    Ok(agreed.catalog.database(DATABASE).unwrap().tables[name].clone())
+    let result = node.add_columns(DATABASE, vec![(name.into(), vec![column])]).await?;
+    assert!(result.rejected.is_empty());
+    Ok(result.catalog.database(DATABASE).unwrap().tables[name].clone())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_of_three_nodes_goes_on_alone_and_grows_into_three_again() {
-    let mut world = World::new(&["storage"; 5], 2);
-    world.start(&[0, 1, 2], Some(3)).await;
-    let (table, mut rows) = (world.table().await, Rows::new());
-    write(world.node(0), &table, 0, 0..40, &mut rows).await;
-    world.node(0).flush(None).await.unwrap();
-    write(world.node(0), &table, 1, 0..40, &mut rows).await;
-    let survivor = world.node(0).clone();
-    has_all(&survivor, &table, &rows).await;
+async fn sole_survivor_recovers_and_grows_back_to_three_nodes() {
+    let mut cluster = TestCluster::new(&["storage"; 5], 2);
+    cluster.start(&[0, 1, 2], Some(3)).await;
+    let (table, mut rows) = (cluster.create_table().await, Rows::new());
+    write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
+    cluster.node(0).flush(None).await.unwrap();
+    write_points(cluster.node(0), &table, 1, 0..40, &mut rows).await;
+    let survivor = cluster.node(0).clone();
+    wait_for_rows(&survivor, &table, &rows).await;
 
-    world.kill(2);
+    cluster.kill(2);
     let error = survivor.recover_metadata().await.unwrap_err();
-    assert!(matches!(error, cluster::Error::NotLost { left: 2, of: 3, .. }), "{error}");
-    world.kill(1);
-    let (range, lost) = part(&survivor, &table, 9_999, "phone-1", &[(9, 9.0)]);
-    let (decided, written) = tokio::join!(survivor.create_database("another", None, None), survivor.write(range.shard, lost));
-    assert!(decided.is_err() && written.is_err(), "two of three are gone");
+    assert!(matches!(error, cluster::Error::QuorumNotLost { reachable: 2, total: 3, .. }), "{error}");
+    cluster.kill(1);
+    let (range, lost) = shard_write(&survivor, &table, 9_999, "phone-1", &[(9, 9.0)]);
+    let (proposed, written) = tokio::join!(survivor.create_database("another", None, None), survivor.write(range.shard, lost));
+    assert!(proposed.is_err() && written.is_err(), "there is no quorum");
 
     let recovered = survivor.recover_metadata().await.unwrap();
     assert_eq!((&recovered.lost[..], &*recovered.node), (&["n2".to_owned(), "n3".to_owned()][..], "n1"));
     assert_eq!(recovered.shards, [0, 1]);
     for shard in recovered.shards {
-        assert!(survivor.recover(ShardId(shard)).await.unwrap().held.is_some());
+        assert!(survivor.recover_shard(ShardId(shard)).await.unwrap().log_end.is_some());
     }
-    // What the survivor was given and could not settle may be kept after all.
-    let now = world.rows(&table).await;
-    assert!(rows.iter().all(|(row, value)| now.get(row) == Some(value)) && now.len() <= rows.len() + 1);
-    rows = now;
-    write(&survivor, &table, 2, 0..40, &mut rows).await;
-    let fresh = another_table(&survivor, "meter").await.unwrap();
-    assert!(fresh.id.0 > table.id.0 + 1_000, "a number that may have been given out is given out again: {}", fresh.id);
+    // The write that the survivor received but could not commit may have been stored after all.
+    let actual = cluster.read_rows(&table).await;
+    assert!(rows.iter().all(|(row, value)| actual.get(row) == Some(value)) && actual.len() <= rows.len() + 1);
+    rows = actual;
+    write_points(&survivor, &table, 2, 0..40, &mut rows).await;
+    let fresh = add_table(&survivor, "meter").await.unwrap();
+    assert!(fresh.id.0 > table.id.0 + 1_000, "a table id that may have been allocated was reused: {}", fresh.id);
 
-    world.start(&[3, 4], None).await;
+    cluster.start(&[3, 4], None).await;
     for i in [3, 4] {
-        has_all(world.node(i), &table, &rows).await;
+        wait_for_rows(cluster.node(i), &table, &rows).await;
     }
     for path in ["/peer/v1/metadata/member", "/peer/v1/shards/0/leader", "/peer/v1/shards/1/leader"] {
-        wait("three members of the group that vote", || async {
-            (voters(world.node(3), survivor.node_id(), path).await == Some(3)).then_some(())
+        wait_for("three voters in the group", || async {
+            (voter_count(cluster.node(3), survivor.node_id(), path).await == Some(3)).then_some(())
         })
         .await;
     }
-    write(world.node(4), &table, 3, 0..40, &mut rows).await;
-    // The one that was left is needed no more.
+    write_points(cluster.node(4), &table, 3, 0..40, &mut rows).await;
+    // The cluster no longer depends on the survivor.
     drop(survivor);
-    world.kill(0);
-    write(world.node(3), &table, 4, 0..40, &mut rows).await;
-    another_table(world.node(4), "pump").await.unwrap();
-    assert_eq!(world.rows(&table).await, rows);
+    cluster.kill(0);
+    write_points(cluster.node(3), &table, 4, 0..40, &mut rows).await;
+    add_table(cluster.node(4), "pump").await.unwrap();
+    assert_eq!(cluster.read_rows(&table).await, rows);
 
-    // Two old members could elect each other: they are told, and do not start.
+    // The two old members could elect each other. They learn that they were removed and do not
+    // start.
     for i in [1, 2] {
-        let Err(error) = Cluster::start(world.options(i, None)).await else { panic!("it was given up") };
+        let Err(error) = Cluster::start(cluster.options(i, None)).await else { panic!("a removed node must not start") };
         assert!(error.to_string().contains("has given up the node whose data directory this is"), "{error}");
     }
 }
 
-/// The operator was wrong: two of three were only cut off, and have gone on together.
+/// The operator was wrong: two of the three nodes were only partitioned and have continued
+/// together.
 #[tokio::test(flavor = "multi_thread")]
-async fn members_that_were_given_up_and_lead_each_other_stop_when_they_hear_of_it() {
-    let mut world = World::new(&["storage", "storage", "storage", "ingest"], 1);
-    world.start(&[0, 1, 2, 3], Some(3)).await;
-    let table = world.table().await;
-    world.partition(&[&[0, 3], &[1, 2]]);
-    let other_side = world.node(1).clone();
-    wait("the others go on", || async { another_table(&other_side, "lost").await.ok() }).await;
-    let (survivor, ingest) = (world.node(0).clone(), world.node(3).clone());
-    let recovered = wait("nobody on the other side to be heard", || async { survivor.recover_metadata().await.ok() }).await;
+async fn removed_members_with_their_own_quorum_stop_after_the_partition_heals() {
+    let mut cluster = TestCluster::new(&["storage", "storage", "storage", "ingest"], 1);
+    cluster.start(&[0, 1, 2, 3], Some(3)).await;
+    let table = cluster.create_table().await;
+    cluster.partition(&[&[0, 3], &[1, 2]]);
+    let other_side = cluster.node(1).clone();
+    wait_for("the other side to commit a change", || async { add_table(&other_side, "lost").await.ok() }).await;
+    let (survivor, ingest) = (cluster.node(0).clone(), cluster.node(3).clone());
+    let recovered = wait_for("the other side to be unreachable", || async { survivor.recover_metadata().await.ok() }).await;
     assert_eq!(recovered.lost, ["n2", "n3"]);
-    // It may still wait for an answer of the other side.
-    let of_the_living = wait("a table of this side", || async { another_table(&ingest, "kept").await.ok() }).await;
-    assert!(of_the_living.id.0 > table.id.0 + 1_000);
-    world.heal();
+    // The node may still be waiting for a response from the other side.
+    let survivor_table = wait_for("a table to be created on this side", || async { add_table(&ingest, "kept").await.ok() }).await;
+    assert!(survivor_table.id.0 > table.id.0 + 1_000);
+    cluster.heal();
     for i in [1, 2] {
-        let why = tokio::time::timeout(PATIENCE, world.node(i).stopped()).await.expect("it hears what has become of it");
-        assert!(why.contains("has given up the node"), "{why}");
+        let reason =
+            tokio::time::timeout(TIMEOUT, cluster.node(i).wait_for_fatal_error()).await.expect("the node learns that it was removed");
+        assert!(reason.contains("has given up the node"), "{reason}");
     }
     for node in [&survivor, &ingest] {
         node.refresh().await.unwrap();
         let catalog = node.catalog();
         let tables = &catalog.database(DATABASE).unwrap().tables;
-        assert!(tables.contains_key("kept") && !tables.contains_key("lost"), "the living follow the living");
+        assert!(tables.contains_key("kept") && !tables.contains_key("lost"), "the surviving nodes must follow the recovered metadata");
     }
 }
 
-/// A node that was stopped does not start without the others: nobody tells it what was decided.
+/// A stopped node cannot start without its peers, because it cannot obtain the committed metadata.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stopped_node_is_made_to_start_alone() {
-    let mut world = World::new(&["storage"; 3], 1);
-    world.start(&[0, 1, 2], Some(3)).await;
-    let (table, mut rows) = (world.table().await, Rows::new());
-    write(world.node(0), &table, 0, 0..40, &mut rows).await;
-    has_all(world.node(0), &table, &rows).await;
+async fn offline_recovery_lets_a_stopped_node_start_without_peers() {
+    let mut cluster = TestCluster::new(&["storage"; 3], 1);
+    cluster.start(&[0, 1, 2], Some(3)).await;
+    let (table, mut rows) = (cluster.create_table().await, Rows::new());
+    write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
+    wait_for_rows(cluster.node(0), &table, &rows).await;
     for i in 0..3 {
-        world.kill(i);
+        cluster.kill(i);
     }
-    world.hosts[0].disk = world.hosts[0].disk.power_loss(7);
+    cluster.hosts[0].disk = cluster.hosts[0].disk.power_loss(7);
     let data_dir = PathBuf::from("/data");
-    let recovered = cluster::recover_stopped(Arc::new(world.hosts[0].disk.clone()), &data_dir).await.unwrap();
+    let recovered = cluster::recover_metadata_offline(Arc::new(cluster.hosts[0].disk.clone()), &data_dir).await.unwrap();
     assert_eq!((&recovered.lost[..], &recovered.shards[..]), (&["n2".to_owned(), "n3".to_owned()][..], &[0][..]));
-    let again = cluster::recover_stopped(Arc::new(world.hosts[0].disk.clone()), &data_dir).await.unwrap_err();
-    assert!(matches!(again, cluster::Error::NotLost { .. }), "{again}");
-    world.start(&[0], None).await;
-    let node = world.node(0).clone();
-    assert!(node.recover(ShardId(0)).await.unwrap().held.is_some());
-    assert_eq!(world.rows(&table).await, rows);
-    write(&node, &table, 1, 0..40, &mut rows).await;
-    assert!(another_table(&node, "meter").await.unwrap().id.0 > table.id.0 + 1_000);
-    assert_eq!(world.rows(&table).await, rows);
+    let second_attempt = cluster::recover_metadata_offline(Arc::new(cluster.hosts[0].disk.clone()), &data_dir).await.unwrap_err();
+    assert!(matches!(second_attempt, cluster::Error::QuorumNotLost { .. }), "{second_attempt}");
+    cluster.start(&[0], None).await;
+    let node = cluster.node(0).clone();
+    assert!(node.recover_shard(ShardId(0)).await.unwrap().log_end.is_some());
+    assert_eq!(cluster.read_rows(&table).await, rows);
+    write_points(&node, &table, 1, 0..40, &mut rows).await;
+    assert!(add_table(&node, "meter").await.unwrap().id.0 > table.id.0 + 1_000);
+    assert_eq!(cluster.read_rows(&table).await, rows);
 }
 
-/// It was away when a tag was decided, and of those that keep the metadata no other is left: an ingest node has heard of it.
+/// The only surviving metadata member was offline when a tag was added, but an ingest node has
+/// received that change.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_waits_for_lost_ones_goes_on_with_what_others_have_heard() {
-    let mut world = World::new(&["storage", "storage", "storage", "ingest"], 1);
-    world.start(&[0, 1, 2, 3], Some(3)).await;
-    world.table().await;
-    world.kill(0);
-    let ingest = world.node(3).clone();
-    let tag = wait("the others to go on", || async {
+async fn recovery_of_a_starting_member_uses_newer_metadata_from_other_nodes() {
+    let mut cluster = TestCluster::new(&["storage", "storage", "storage", "ingest"], 1);
+    cluster.start(&[0, 1, 2, 3], Some(3)).await;
+    cluster.create_table().await;
+    cluster.kill(0);
+    let ingest = cluster.node(3).clone();
+    let tag = wait_for("the other members to commit a change", || async {
         let region = NewColumn { name: "region".into(), field: None };
-        let agreed = ingest.add_columns(DATABASE, vec![(TABLE.into(), vec![region])]).await.ok()?;
-        agreed.catalog.database(DATABASE)?.tables[TABLE].column("region").cloned()
+        let result = ingest.add_columns(DATABASE, vec![(TABLE.into(), vec![region])]).await.ok()?;
+        result.catalog.database(DATABASE)?.tables[TABLE].column("region").cloned()
     })
     .await;
     for i in [1, 2] {
-        world.kill(i);
+        cluster.kill(i);
     }
-    // It does not start without them, and says what it has all the same.
-    let recovering = wait("it to be there", || async { ingest.recover_metadata().await.ok() });
-    let (recovered, ()) = tokio::join!(recovering, world.start(&[0], None));
+    // The member cannot finish startup without its peers, but it still reports its state.
+    let recovering = wait_for("the starting member to be reachable", || async { ingest.recover_metadata().await.ok() });
+    let (recovered, ()) = tokio::join!(recovering, cluster.start(&[0], None));
     assert_eq!((&recovered.lost[..], &*recovered.node), (&["n2".to_owned(), "n3".to_owned()][..], "n1"));
-    assert_eq!(world.node(0).catalog().database(DATABASE).unwrap().tables[TABLE].column("region"), Some(&tag));
+    assert_eq!(cluster.node(0).catalog().database(DATABASE).unwrap().tables[TABLE].column("region"), Some(&tag));
 }
 
-impl World {
-    /// Starts the first host's node, which was killed, without the others and with the metadata that it had before.
-    async fn start_alone_with_metadata_of(&mut self, before: &FaultyDisk) -> Arc<Cluster> {
+impl TestCluster {
+    /// Restarts the killed node of the first host without its peers, with its metadata rolled back
+    /// to `before`.
+    async fn restart_with_old_metadata(&mut self, before: &FaultInjectionFileSystem) -> Arc<Cluster> {
         let (disk, data_dir) = (self.hosts[0].disk.kill(), PathBuf::from("/data"));
         disk.remove_dir_all(&data_dir.join("meta")).unwrap();
         for (path, _) in before.files().into_iter().filter(|(path, _)| path.starts_with("/data/meta")) {
@@ -164,293 +169,311 @@ impl World {
             disk.set_bytes(&path, before.bytes(&path));
         }
         self.hosts[0].disk = disk;
-        cluster::recover_stopped(Arc::new(self.hosts[0].disk.clone()), &data_dir).await.unwrap();
+        cluster::recover_metadata_offline(Arc::new(self.hosts[0].disk.clone()), &data_dir).await.unwrap();
         self.start(&[0], None).await;
         self.node(0).clone()
     }
 }
 
-/// The metadata has lost three splits, the second one that of a shard which the first had made, and all four parts are there.
+/// The metadata has lost three splits, the second of which split the child of the first. All four
+/// shards exist on the node.
 #[tokio::test(flavor = "multi_thread")]
-async fn splits_that_nobody_has_heard_of_are_taken_up_again() {
-    let mut world = World::new(&["storage"; 3], 1);
-    world.start(&[0, 1, 2], Some(3)).await;
-    let (table, mut rows) = (world.table().await, Rows::new());
-    write(world.node(0), &table, 0, 0..40, &mut rows).await;
-    let before = world.hosts[0].disk.kill();
+async fn splits_lost_by_the_metadata_are_restored() {
+    let mut cluster = TestCluster::new(&["storage"; 3], 1);
+    cluster.start(&[0, 1, 2], Some(3)).await;
+    let (table, mut rows) = (cluster.create_table().await, Rows::new());
+    write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
+    let before = cluster.hosts[0].disk.kill();
     let mut children = Vec::new();
     for shard in [0, 1, 0] {
-        let child = world.node(0).split(ShardId(shard), None).await.unwrap();
-        wait("the new shard in the map", || async { world.node(0).shard_map().range_of_shard(child).cloned() }).await;
+        let child = cluster.node(0).split_shard(ShardId(shard), None).await.unwrap();
+        wait_for("the child shard to appear in the shard map", || async { cluster.node(0).shard_map().range_of_shard(child).cloned() })
+            .await;
         children.push(child);
     }
     assert_eq!(children, [1, 2, 3].map(ShardId));
-    write(world.node(0), &table, 1, 0..40, &mut rows).await;
-    has_all(world.node(0), &table, &rows).await;
+    write_points(cluster.node(0), &table, 1, 0..40, &mut rows).await;
+    wait_for_rows(cluster.node(0), &table, &rows).await;
     for i in 0..3 {
-        world.kill(i);
+        cluster.kill(i);
     }
-    let node = world.start_alone_with_metadata_of(&before).await;
+    let node = cluster.restart_with_old_metadata(&before).await;
     assert_eq!(node.shards(), [ShardId(0)]);
-    node.recover(ShardId(0)).await.unwrap();
+    node.recover_shard(ShardId(0)).await.unwrap();
     for child in children {
-        wait("the split to be taken up again", || async {
-            let is_split = node.moves().iter().any(|line| line.child == Some(child));
+        wait_for("the split to be restored", || async {
+            let is_split = node.operations().iter().any(|operation| operation.child == Some(child));
             (is_split && node.read_stale(child).is_ok()).then_some(())
         })
         .await;
-        node.recover(child).await.unwrap();
-        wait("the new shard in the map again", || async { node.shard_map().range_of_shard(child).cloned() }).await;
+        node.recover_shard(child).await.unwrap();
+        wait_for("the child shard to reappear in the shard map", || async { node.shard_map().range_of_shard(child).cloned() }).await;
     }
-    assert_eq!(world.rows(&table).await, rows);
-    write(&node, &table, 2, 0..40, &mut rows).await;
-    assert_eq!(world.rows(&table).await, rows);
+    assert_eq!(cluster.read_rows(&table).await, rows);
+    write_points(&node, &table, 2, 0..40, &mut rows).await;
+    assert_eq!(cluster.read_rows(&table).await, rows);
 }
 
-/// What the metadata has lost is in the shards' logs and files: a table, and a column.
+/// The metadata has lost a table and a column that still exist in the shards' logs and files.
 #[tokio::test(flavor = "multi_thread")]
-async fn shards_that_know_more_than_the_metadata_are_read_and_written() {
-    let mut world = World::new(&["storage"; 3], 1);
-    world.start(&[0, 1, 2], Some(3)).await;
-    let (table, mut rows) = (world.table().await, Rows::new());
-    write(world.node(0), &table, 0, 0..40, &mut rows).await;
-    let before = world.hosts[0].disk.kill();
+async fn shards_with_a_newer_schema_than_the_metadata_remain_usable() {
+    let mut cluster = TestCluster::new(&["storage"; 3], 1);
+    cluster.start(&[0, 1, 2], Some(3)).await;
+    let (table, mut rows) = (cluster.create_table().await, Rows::new());
+    write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
+    let before = cluster.hosts[0].disk.kill();
 
-    let node = world.node(0).clone();
+    let node = cluster.node(0).clone();
     let field = |name: &str, kind| NewColumn { name: name.into(), field: Some(kind) };
     let lost = vec![(TABLE.into(), vec![field("volts", ColumnType::I64)]), ("lost".into(), vec![field("celsius", ColumnType::F64)])];
     let tables = node.add_columns(DATABASE, lost).await.unwrap().catalog.database(DATABASE).unwrap().tables.clone();
     let (newer, lost) = (&tables[TABLE], &tables["lost"]);
     assert!(newer.version > table.version);
-    write(&node, lost, 1, 0..40, &mut Rows::new()).await;
-    write(&node, newer, 2, 0..40, &mut rows).await;
-    has_all(&node, newer, &rows).await;
+    write_points(&node, lost, 1, 0..40, &mut Rows::new()).await;
+    write_points(&node, newer, 2, 0..40, &mut rows).await;
+    wait_for_rows(&node, newer, &rows).await;
     drop(node);
     for i in 0..3 {
-        world.kill(i);
+        cluster.kill(i);
     }
-    let node = world.start_alone_with_metadata_of(&before).await;
-    node.recover(ShardId(0)).await.unwrap();
+    let node = cluster.restart_with_old_metadata(&before).await;
+    node.recover_shard(ShardId(0)).await.unwrap();
 
     let table = node.catalog().database(DATABASE).unwrap().tables[TABLE].clone();
-    assert!(table.column("volts").is_none(), "it is lost");
-    assert_eq!(world.rows(&table).await, rows);
-    write(&node, &table, 3, 0..40, &mut rows).await;
+    assert!(table.column("volts").is_none(), "the column was lost");
+    assert_eq!(cluster.read_rows(&table).await, rows);
+    write_points(&node, &table, 3, 0..40, &mut rows).await;
     node.flush(None).await.unwrap();
     node.compact(None).await.unwrap();
-    assert_eq!(world.rows(&table).await, rows);
-    assert_ne!(another_table(&node, "new").await.unwrap().id, lost.id);
+    assert_eq!(cluster.read_rows(&table).await, rows);
+    assert_ne!(add_table(&node, "new").await.unwrap().id, lost.id);
 }
 
-/// Three of five are gone. Of the two that are left one goes on, and takes the other in again.
+/// Three of five members are lost. One survivor becomes the only voter and then adds the other
+/// again.
 #[tokio::test(flavor = "multi_thread")]
-async fn two_of_five_members_go_on_together() {
-    let mut world = World::new(&["storage"; 5], 1);
-    world.start(&[0, 1, 2, 3, 4], Some(5)).await;
-    let table = world.table().await;
+async fn two_of_five_members_recover_together() {
+    let mut cluster = TestCluster::new(&["storage"; 5], 1);
+    cluster.start(&[0, 1, 2, 3, 4], Some(5)).await;
+    let table = cluster.create_table().await;
     for i in [0, 2, 4] {
-        world.kill(i);
+        cluster.kill(i);
     }
-    let left = [world.node(1).clone(), world.node(3).clone()];
-    let recovered = left[0].recover_metadata().await.unwrap();
+    let survivors = [cluster.node(1).clone(), cluster.node(3).clone()];
+    let recovered = survivors[0].recover_metadata().await.unwrap();
     assert_eq!(recovered.lost, ["n1", "n3", "n5"]);
-    let meter = another_table(&left[1], "meter").await.unwrap();
+    let meter = add_table(&survivors[1], "meter").await.unwrap();
     assert!(meter.id.0 > table.id.0 + 1_000);
-    for node in &left {
-        wait("both vote", || async { (voters(&left[0], left[1].node_id(), "/peer/v1/metadata/member").await == Some(2)).then_some(()) })
-            .await;
+    for node in &survivors {
+        wait_for("both members to be voters", || async {
+            (voter_count(&survivors[0], survivors[1].node_id(), "/peer/v1/metadata/member").await == Some(2)).then_some(())
+        })
+        .await;
         node.refresh().await.unwrap();
         assert_eq!(node.catalog().database(DATABASE).unwrap().tables["meter"], meter);
     }
 }
 
-/// A shard's replica had no room for the last files, and has their rows in its log and memory: its host, and the others, the leader first.
-async fn one_without_the_last_files() -> (World, Arc<TableSchema>, Rows, usize, [usize; 2]) {
-    let mut world = World::new(&["storage"; 5], 1);
-    world.start(&[0, 1, 2, 3, 4], Some(5)).await;
-    let (table, shard, mut rows) = (world.table().await, ShardId(0), Rows::new());
-    write(world.node(0), &table, 0, 0..40, &mut rows).await;
-    world.node(0).flush(None).await.unwrap();
-    let leader = world.leader(shard).await;
-    let replicas = world.node(0).replicas(shard);
-    let follow: Vec<usize> = (0..5).filter(|i| *i != leader && replicas.contains(&world.node(*i).node_id())).collect();
-    let left = follow[0];
-    has_all(world.node(left), &table, &rows).await;
-    let used: u64 = world.hosts[left].disk.files().iter().map(|(_, bytes)| bytes).sum();
-    world.hosts[left].disk.set_capacity(used);
-    write(world.node(leader), &table, 1, 0..40, &mut rows).await;
-    world.node(leader).flush(None).await.unwrap();
-    let applied = |i: usize| world.node(i).shard_status()[0].applied;
-    wait("the edit to have effect", || async { (applied(left) >= applied(leader)).then_some(()) }).await;
-    assert_eq!((world.node(leader).files().len(), world.node(left).files().len()), (2, 1));
-    (world, table, rows, left, [leader, follow[1]])
+/// Starts a cluster in which one replica had no space for the latest files and has their rows only
+/// in its log and memtable. Also returns that replica's host and the hosts of the other replicas,
+/// leader first.
+async fn start_with_lagging_replica() -> (TestCluster, Arc<TableSchema>, Rows, usize, [usize; 2]) {
+    let mut cluster = TestCluster::new(&["storage"; 5], 1);
+    cluster.start(&[0, 1, 2, 3, 4], Some(5)).await;
+    let (table, shard, mut rows) = (cluster.create_table().await, ShardId(0), Rows::new());
+    write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
+    cluster.node(0).flush(None).await.unwrap();
+    let leader = cluster.wait_for_leader(shard).await;
+    let replicas = cluster.node(0).replicas(shard);
+    let followers: Vec<usize> = (0..5).filter(|i| *i != leader && replicas.contains(&cluster.node(*i).node_id())).collect();
+    let lagging = followers[0];
+    wait_for_rows(cluster.node(lagging), &table, &rows).await;
+    let used: u64 = cluster.hosts[lagging].disk.files().iter().map(|(_, bytes)| bytes).sum();
+    cluster.hosts[lagging].disk.set_capacity(used);
+    write_points(cluster.node(leader), &table, 1, 0..40, &mut rows).await;
+    cluster.node(leader).flush(None).await.unwrap();
+    let applied = |i: usize| cluster.node(i).shard_status()[0].applied;
+    wait_for("the manifest edit to be applied", || async { (applied(lagging) >= applied(leader)).then_some(()) }).await;
+    assert_eq!((cluster.node(leader).files().len(), cluster.node(lagging).files().len()), (2, 1));
+    (cluster, table, rows, lagging, [leader, followers[1]])
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replica_that_lacks_files_which_nobody_has_any_more_goes_on_and_flushes() {
-    let (mut world, table, mut rows, left, others) = one_without_the_last_files().await;
+async fn recovered_replica_rewrites_files_lost_with_its_peers() {
+    let (mut cluster, table, mut rows, lagging, others) = start_with_lagging_replica().await;
     for i in others {
-        world.kill(i);
+        cluster.kill(i);
     }
-    world.hosts[left].disk.set_capacity(u64::MAX);
-    let node = world.node(left).clone();
-    wait("the metadata group is led again", || async { node.refresh().await.ok() }).await;
-    assert!(node.recover(ShardId(0)).await.unwrap().held.is_some());
-    wait("the files to be written anew", || async { (node.files().len() == 2).then_some(()) }).await;
-    write(&node, &table, 2, 0..40, &mut rows).await;
+    cluster.hosts[lagging].disk.set_capacity(u64::MAX);
+    let node = cluster.node(lagging).clone();
+    wait_for("a new metadata leader", || async { node.refresh().await.ok() }).await;
+    assert!(node.recover_shard(ShardId(0)).await.unwrap().log_end.is_some());
+    wait_for("the files to be rewritten", || async { (node.files().len() == 2).then_some(()) }).await;
+    write_points(&node, &table, 2, 0..40, &mut rows).await;
     node.flush(None).await.unwrap();
     assert_eq!(node.files().iter().map(|(_, file)| file.rows).sum::<u64>(), rows.len() as u64);
-    assert_eq!(world.rows(&table).await, rows);
+    assert_eq!(cluster.read_rows(&table).await, rows);
 }
 
-/// Of two that could begin the new shard one is gone before, and the other before a majority has it.
+/// Of the two replicas that could bootstrap the child, one is lost before the split and the other
+/// before a quorum has the child.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replica_that_lacks_files_while_its_shard_is_split_goes_on_with_both_halves() {
-    let (mut world, table, mut rows, left, [leader, other]) = one_without_the_last_files().await;
-    let (shard, node) = (ShardId(0), world.node(left).clone());
-    world.kill(other);
-    let child = wait("the split to be decided", || async { node.split(shard, None).await.ok() }).await;
-    wait("the range to be split", || async { (node.read_stale(shard).ok()?.0.range_version() == model::Epoch(2)).then_some(()) }).await;
-    world.kill(leader);
-    world.hosts[left].disk.set_capacity(u64::MAX);
-    wait("the metadata group is led again", || async { node.refresh().await.ok() }).await;
-    let error = node.recover(child).await.unwrap_err();
-    assert!(matches!(error, cluster::Error::NotFounded { parent, .. } if parent == shard), "{error}");
-    assert!(node.recover(shard).await.unwrap().held.is_some());
-    assert!(wait("the new shard to go on", || async { node.recover(child).await.ok() }).await.held.is_some());
-    wait("the new shard in every map", || async {
-        let mut running = world.hosts.iter().filter_map(|host| host.running.as_ref());
+async fn replica_with_missing_files_recovers_both_halves_of_a_split() {
+    let (mut cluster, table, mut rows, lagging, [leader, other]) = start_with_lagging_replica().await;
+    let (shard, node) = (ShardId(0), cluster.node(lagging).clone());
+    cluster.kill(other);
+    let child = wait_for("the split to be committed", || async { node.split_shard(shard, None).await.ok() }).await;
+    wait_for("the range to be split", || async { (node.read_stale(shard).ok()?.0.range_version() == model::Epoch(2)).then_some(()) }).await;
+    cluster.kill(leader);
+    cluster.hosts[lagging].disk.set_capacity(u64::MAX);
+    wait_for("a new metadata leader", || async { node.refresh().await.ok() }).await;
+    let error = node.recover_shard(child).await.unwrap_err();
+    assert!(matches!(error, cluster::Error::SplitIncomplete { parent, .. } if parent == shard), "{error}");
+    assert!(node.recover_shard(shard).await.unwrap().log_end.is_some());
+    assert!(wait_for("the child shard to be recovered", || async { node.recover_shard(child).await.ok() }).await.log_end.is_some());
+    wait_for("the child shard to appear in every shard map", || async {
+        let mut running = cluster.hosts.iter().filter_map(|host| host.running.as_ref());
         running.all(|running| running.node.shard_map().range_of_shard(child).is_some()).then_some(())
     })
     .await;
-    assert_eq!(world.rows(&table).await, rows);
-    write(&node, &table, 2, 0..40, &mut rows).await;
-    assert_eq!(world.rows(&table).await, rows);
+    assert_eq!(cluster.read_rows(&table).await, rows);
+    write_points(&node, &table, 2, 0..40, &mut rows).await;
+    assert_eq!(cluster.read_rows(&table).await, rows);
 }
 
-/// Whoever follows the one command with the other at once must not have the new shard begin empty.
+/// Recovering the child right after its parent must not make the child restart empty.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_split_that_was_only_asked_for_takes_place_when_its_shard_goes_on() {
-    let mut world = World::new(&["storage"; 5], 1);
-    world.start(&[0, 1, 2, 3, 4], Some(5)).await;
-    let (table, shard, mut rows) = (world.table().await, ShardId(0), Rows::new());
-    write(world.node(0), &table, 0, 0..40, &mut rows).await;
-    let replicas = world.node(0).replicas(shard);
-    let holders: Vec<usize> = (0..5).filter(|i| replicas.contains(&world.node(*i).node_id())).collect();
-    let node = world.node(holders[0]).clone();
-    has_all(&node, &table, &rows).await;
-    holders[1..].iter().for_each(|i| world.kill(*i));
-    let child = wait("the split to be decided", || async { node.split(shard, None).await.ok() }).await;
-    assert!(matches!(node.recover(child).await, Err(cluster::Error::NotFounded { .. })));
-    assert!(node.recover(shard).await.unwrap().held.is_some());
-    wait("the new shard in every map", || async {
-        let recovered = node.recover(child).await;
-        assert!(recovered.as_ref().map_or(true, |recovered| recovered.held.is_some()), "{recovered:?}");
-        let mut running = world.hosts.iter().filter_map(|host| host.running.as_ref());
+async fn requested_split_completes_after_its_shard_is_recovered() {
+    let mut cluster = TestCluster::new(&["storage"; 5], 1);
+    cluster.start(&[0, 1, 2, 3, 4], Some(5)).await;
+    let (table, shard, mut rows) = (cluster.create_table().await, ShardId(0), Rows::new());
+    write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
+    let replicas = cluster.node(0).replicas(shard);
+    let holders: Vec<usize> = (0..5).filter(|i| replicas.contains(&cluster.node(*i).node_id())).collect();
+    let node = cluster.node(holders[0]).clone();
+    wait_for_rows(&node, &table, &rows).await;
+    holders[1..].iter().for_each(|i| cluster.kill(*i));
+    let child = wait_for("the split to be committed", || async { node.split_shard(shard, None).await.ok() }).await;
+    assert!(matches!(node.recover_shard(child).await, Err(cluster::Error::SplitIncomplete { .. })));
+    assert!(node.recover_shard(shard).await.unwrap().log_end.is_some());
+    wait_for("the child shard to appear in every shard map", || async {
+        let recovered = node.recover_shard(child).await;
+        assert!(recovered.as_ref().map_or(true, |recovered| recovered.log_end.is_some()), "{recovered:?}");
+        let mut running = cluster.hosts.iter().filter_map(|host| host.running.as_ref());
         running.all(|running| running.node.shard_map().range_of_shard(child).is_some()).then_some(())
     })
     .await;
-    assert_eq!(world.rows(&table).await, rows);
+    assert_eq!(cluster.read_rows(&table).await, rows);
 }
 
-/// The hosts of a shard's replicas, and the others.
-fn holders_and_others(world: &World, shard: ShardId) -> (Vec<usize>, Vec<usize>) {
-    let replicas = world.node(0).replicas(shard);
-    (0..world.hosts.len()).partition(|i| replicas.contains(&world.node(*i).node_id()))
+/// Returns the hosts that have a replica of `shard`, and the remaining hosts.
+fn holders_and_others(cluster: &TestCluster, shard: ShardId) -> (Vec<usize>, Vec<usize>) {
+    let replicas = cluster.node(0).replicas(shard);
+    (0..cluster.hosts.len()).partition(|i| replicas.contains(&cluster.node(*i).node_id()))
 }
 
-/// Moves a shard to these hosts, and returns when it is there.
-async fn move_to(world: &World, asker: usize, shard: ShardId, to: Vec<model::NodeId>) {
-    let node = world.node(asker);
-    wait("the shard's new place", || async { node.place(shard, node.replicas(shard), to.clone()).await.ok() }).await;
-    wait("the end of the move", || async { node.moves().iter().all(|line| line.state != cluster::MoveState::Running).then_some(()) }).await;
+/// Moves a shard to the nodes `to` and waits for the move to finish.
+async fn move_to(cluster: &TestCluster, client: usize, shard: ShardId, to: Vec<model::NodeId>) {
+    let node = cluster.node(client);
+    wait_for("the placement change", || async { node.set_placement(shard, node.replicas(shard), to.clone()).await.ok() }).await;
+    wait_for("the move to finish", || async {
+        node.operations().iter().all(|operation| operation.state != cluster::OperationState::Running).then_some(())
+    })
+    .await;
 }
 
-/// The replica that is left was away during a move: it knows nothing of the member that came, and has less than the one that went.
+/// The surviving replica was offline during a move. It does not know the added member and is behind
+/// the removed one.
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_from_before_a_shard_was_recovered_comes_back_into_it() {
-    let mut world = World::new(&["storage"; 7], 1);
-    world.start(&[0, 1, 2, 3, 4, 5, 6], Some(7)).await;
-    let (table, shard, mut rows) = (world.table().await, ShardId(0), Rows::new());
-    let ids: Vec<_> = (0..7).map(|i| world.node(i).node_id()).collect();
-    let (holders, others) = holders_and_others(&world, shard);
-    let ([went, stays, left], [came, asker]) = ([holders[0], holders[1], holders[2]], [others[0], others[1]]);
-    write(world.node(asker), &table, 0, 0..40, &mut rows).await;
-    has_all(world.node(left), &table, &rows).await;
-    world.kill(left);
-    let mut then_lost = rows.clone();
-    write(world.node(asker), &table, 1, 0..40, &mut then_lost).await;
-    has_all(world.node(went), &table, &then_lost).await;
-    let of_then = world.hosts[went].disk.kill();
-    move_to(&world, asker, shard, vec![ids[stays], ids[came], ids[left]]).await;
-    let keeps = || world.hosts[went].disk.files().iter().any(|(path, _)| path.starts_with("/data/shards/0"));
-    wait("the one that went to keep nothing", || async { (!keeps()).then_some(()) }).await;
-    world.kill(stays);
-    world.kill(came);
-    world.start(&[left], None).await;
-    let node = world.node(asker).clone();
-    let recovered = wait("the shard to be recovered", || async { node.recover(shard).await.ok() }).await;
-    assert_eq!(recovered.node, world.hosts[left].name);
-    assert_eq!([went, stays, came].map(|i| node.node(ids[i]).unwrap().given_up), [false, true, true]);
-    write(&node, &table, 2, 0..40, &mut rows).await;
-    let votes_without =
-        |voters: std::collections::BTreeSet<_>| (!voters.contains(&ids[stays]) && !voters.contains(&ids[came])).then_some(());
-    wait("the metadata to do without the lost ones", || async { votes_without(node.metadata_voters().await.ok()?) }).await;
-    // As if it had been down since before it could let go of its replica.
-    world.kill(went);
-    wait("the shard's new place", || async { node.place(shard, node.replicas(shard), vec![ids[left], ids[went]]).await.ok() }).await;
-    world.hosts[went].disk = of_then;
-    world.start(&[went], None).await;
-    write(&node, &table, 3, 0..40, &mut rows).await;
-    has_all(world.node(went), &table, &rows).await;
-    assert_eq!(world.rows(&table).await, rows);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_replica_that_has_all_and_does_not_vote_yet_goes_on() {
-    let mut world = World::new(&["storage"; 5], 1);
-    world.replicas = Some(2);
-    world.start(&[0, 1, 2, 3, 4], Some(5)).await;
-    let (table, shard, mut rows) = (world.table().await, ShardId(0), Rows::new());
-    write(world.node(0), &table, 0, 0..40, &mut rows).await;
-    let ((holders, others), leader) = (holders_and_others(&world, shard), world.leader(shard).await);
-    let (node, away) = (world.node(others[0]).clone(), others[1]);
-    // Nobody new votes before all who are new have learned.
-    let to = [leader, others[0], away].map(|i| world.node(i).node_id());
-    world.kill(away);
-    wait("the shard's new place", || async { node.place(shard, node.replicas(shard), to.to_vec()).await.ok() }).await;
-    let applied = world.node(leader).shard_status()[0].applied;
-    wait("it to learn the log", || async { node.shard_status().first().is_some_and(|status| status.applied >= applied).then_some(()) })
+async fn replica_from_before_a_recovery_does_not_reintroduce_lost_rows() {
+    let mut cluster = TestCluster::new(&["storage"; 7], 1);
+    cluster.start(&[0, 1, 2, 3, 4, 5, 6], Some(7)).await;
+    let (table, shard, mut rows) = (cluster.create_table().await, ShardId(0), Rows::new());
+    let ids: Vec<_> = (0..7).map(|i| cluster.node(i).node_id()).collect();
+    let (holders, others) = holders_and_others(&cluster, shard);
+    let ([removed, stays, survivor], [added, client]) = ([holders[0], holders[1], holders[2]], [others[0], others[1]]);
+    write_points(cluster.node(client), &table, 0, 0..40, &mut rows).await;
+    wait_for_rows(cluster.node(survivor), &table, &rows).await;
+    cluster.kill(survivor);
+    let mut with_lost_rows = rows.clone();
+    write_points(cluster.node(client), &table, 1, 0..40, &mut with_lost_rows).await;
+    wait_for_rows(cluster.node(removed), &table, &with_lost_rows).await;
+    let old_disk = cluster.hosts[removed].disk.kill();
+    move_to(&cluster, client, shard, vec![ids[stays], ids[added], ids[survivor]]).await;
+    let has_shard_files = || cluster.hosts[removed].disk.files().iter().any(|(path, _)| path.starts_with("/data/shards/0"));
+    wait_for("the removed replica's files to be deleted", || async { (!has_shard_files()).then_some(()) }).await;
+    cluster.kill(stays);
+    cluster.kill(added);
+    cluster.start(&[survivor], None).await;
+    let node = cluster.node(client).clone();
+    let recovered = wait_for("the shard to be recovered", || async { node.recover_shard(shard).await.ok() }).await;
+    assert_eq!(recovered.node, cluster.hosts[survivor].name);
+    assert_eq!([removed, stays, added].map(|i| node.node(ids[i]).unwrap().is_removed), [false, true, true]);
+    write_points(&node, &table, 2, 0..40, &mut rows).await;
+    let excludes_lost_nodes =
+        |voters: std::collections::BTreeSet<_>| (!voters.contains(&ids[stays]) && !voters.contains(&ids[added])).then_some(());
+    wait_for("the lost nodes to be removed from the metadata group", || async { excludes_lost_nodes(node.metadata_voters().await.ok()?) })
         .await;
-    holders.iter().for_each(|i| world.kill(*i));
-    world.start(&[away], None).await;
-    let recovered = wait("the shard to be recovered", || async { node.recover(shard).await.ok() }).await;
-    assert!(recovered.held.is_some(), "{recovered:?}");
-    assert_eq!(world.rows(&table).await, rows);
+    // Simulate that the node has been down since before it could delete its replica.
+    cluster.kill(removed);
+    wait_for("the placement change", || async {
+        node.set_placement(shard, node.replicas(shard), vec![ids[survivor], ids[removed]]).await.ok()
+    })
+    .await;
+    cluster.hosts[removed].disk = old_disk;
+    cluster.start(&[removed], None).await;
+    write_points(&node, &table, 3, 0..40, &mut rows).await;
+    wait_for_rows(cluster.node(removed), &table, &rows).await;
+    assert_eq!(cluster.read_rows(&table).await, rows);
 }
 
-/// Pods of a stateful set come back under their names, on new disks.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_node_does_not_seem_to_lead_what_the_one_of_its_name_led() {
-    let mut world = World::new(&["storage"; 3], 1);
-    world.start(&[0, 1, 2], Some(3)).await;
-    let (table, shard) = (world.table().await, ShardId(0));
-    write(world.node(0), &table, 0, 0..40, &mut Rows::new()).await;
-    let leader = world.leader(shard).await;
-    let left = (leader + 1) % 3;
-    let survivor = world.node(left).clone();
-    has_all(&survivor, &table, &world.rows(&table).await).await;
+async fn caught_up_learner_survives_recovery() {
+    let mut cluster = TestCluster::new(&["storage"; 5], 1);
+    cluster.replicas = Some(2);
+    cluster.start(&[0, 1, 2, 3, 4], Some(5)).await;
+    let (table, shard, mut rows) = (cluster.create_table().await, ShardId(0), Rows::new());
+    write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
+    let ((holders, others), leader) = (holders_and_others(&cluster, shard), cluster.wait_for_leader(shard).await);
+    let (node, offline) = (cluster.node(others[0]).clone(), others[1]);
+    // No learner is promoted until all learners have caught up.
+    let to = [leader, others[0], offline].map(|i| cluster.node(i).node_id());
+    cluster.kill(offline);
+    wait_for("the placement change", || async { node.set_placement(shard, node.replicas(shard), to.to_vec()).await.ok() }).await;
+    let applied = cluster.node(leader).shard_status()[0].applied;
+    wait_for("the learner to catch up", || async {
+        node.shard_status().first().is_some_and(|status| status.applied >= applied).then_some(())
+    })
+    .await;
+    holders.iter().for_each(|i| cluster.kill(*i));
+    cluster.start(&[offline], None).await;
+    let recovered = wait_for("the shard to be recovered", || async { node.recover_shard(shard).await.ok() }).await;
+    assert!(recovered.log_end.is_some(), "{recovered:?}");
+    assert_eq!(cluster.read_rows(&table).await, rows);
+}
+
+/// Pods of a StatefulSet return under their old names with new disks.
+#[tokio::test(flavor = "multi_thread")]
+async fn new_node_is_not_reported_as_leader_in_place_of_its_namesake() {
+    let mut cluster = TestCluster::new(&["storage"; 3], 1);
+    cluster.start(&[0, 1, 2], Some(3)).await;
+    let (table, shard) = (cluster.create_table().await, ShardId(0));
+    write_points(cluster.node(0), &table, 0, 0..40, &mut Rows::new()).await;
+    let leader = cluster.wait_for_leader(shard).await;
+    let follower = (leader + 1) % 3;
+    let survivor = cluster.node(follower).clone();
+    wait_for_rows(&survivor, &table, &cluster.read_rows(&table).await).await;
     let dead = [leader, (leader + 2) % 3];
     for i in dead {
-        world.kill(i);
-        world.hosts[i].disk = FaultyDisk::new(60 + i as u64);
+        cluster.kill(i);
+        cluster.hosts[i].disk = FaultInjectionFileSystem::new(60 + i as u64);
     }
     survivor.recover_metadata().await.unwrap();
-    world.start(&dead, None).await;
-    for node in [&survivor, world.node(leader)] {
-        let status = node.figures().await.0.remove(0);
-        let name = &world.hosts[leader].name;
+    cluster.start(&dead, None).await;
+    for node in [&survivor, cluster.node(leader)] {
+        let status = node.cluster_shard_stats().await.0.remove(0);
+        let name = &cluster.hosts[leader].name;
         assert!(status.leader.as_ref() != Some(name) && !status.replicas.contains(name), "{status:?}");
-        assert!(status.applied.is_some(), "the replica that is left tells of the shard: {status:?}");
+        assert!(status.applied.is_some(), "the surviving replica must report the shard: {status:?}");
     }
 }

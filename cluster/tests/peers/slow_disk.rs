@@ -1,4 +1,5 @@
-//! A disk on which a node takes as long to open its replicas and to sync a file as a test wants, and that tells which threads wait for it.
+//! A file system wrapper that lets a test block the opening of replicas and the syncing of files,
+//! and that records which threads access it.
 
 use std::collections::HashMap;
 use std::io;
@@ -6,44 +7,45 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, Mutex};
 use std::thread::ThreadId;
 
-use storage::disk::{Disk, FaultyDisk, Folder, ReadAt, Segment, WriteFile};
+use storage::disk::{Directory, FaultInjectionFileSystem, FileSystem, ReadAt, Segment, WriteFile};
 
-/// The last thread that looked into each folder.
-pub(super) type Lookers = Arc<Mutex<HashMap<PathBuf, ThreadId>>>;
+/// The last thread that listed each directory.
+pub(super) type ListingThreads = Arc<Mutex<HashMap<PathBuf, ThreadId>>>;
 
 #[derive(Debug)]
 pub(super) struct SlowDisk {
-    pub(super) disk: FaultyDisk,
-    pub(super) opening: Arc<Gate>,
-    /// Before syncs of Parquet files.
-    pub(super) syncing: Arc<Gate>,
-    pub(super) lookers: Lookers,
+    pub(super) disk: FaultInjectionFileSystem,
+    pub(super) open_gate: Arc<Gate>,
+    /// Blocks syncs of Parquet files.
+    pub(super) sync_gate: Arc<Gate>,
+    pub(super) listing_threads: ListingThreads,
 }
 
-/// Where threads wait for as long as a test wants.
+/// Blocks threads for as long as a test keeps it closed.
 #[derive(Debug, Default)]
 pub(super) struct Gate {
-    is_shut: Mutex<bool>,
+    is_closed: Mutex<bool>,
     opened: Condvar,
 }
 
-/// Opens its gate when it is dropped: a node does not end while it waits, and neither would a test that has failed.
-pub(super) struct Shut(Arc<Gate>);
+/// Opens its gate when dropped. Otherwise a blocked node, and with it a failed test, would never
+/// terminate.
+pub(super) struct GateGuard(Arc<Gate>);
 
 impl Gate {
-    pub(super) fn shut(self: &Arc<Gate>) -> Shut {
-        *self.is_shut.lock().unwrap() = true;
-        Shut(self.clone())
+    pub(super) fn close(self: &Arc<Gate>) -> GateGuard {
+        *self.is_closed.lock().unwrap() = true;
+        GateGuard(self.clone())
     }
 
-    fn pass(&self) {
-        drop(self.opened.wait_while(self.is_shut.lock().unwrap(), |is_shut| *is_shut).unwrap());
+    fn wait_until_open(&self) {
+        drop(self.opened.wait_while(self.is_closed.lock().unwrap(), |is_closed| *is_closed).unwrap());
     }
 }
 
-impl Drop for Shut {
+impl Drop for GateGuard {
     fn drop(&mut self) {
-        *self.0.is_shut.lock().unwrap() = false;
+        *self.0.is_closed.lock().unwrap() = false;
         self.0.opened.notify_all();
     }
 }
@@ -51,7 +53,7 @@ impl Drop for Shut {
 #[derive(Debug)]
 struct SlowFile {
     file: Box<dyn WriteFile>,
-    syncing: Arc<Gate>,
+    sync_gate: Arc<Gate>,
 }
 
 impl io::Write for SlowFile {
@@ -66,16 +68,16 @@ impl io::Write for SlowFile {
 
 impl WriteFile for SlowFile {
     fn sync(&mut self) -> io::Result<()> {
-        self.syncing.pass();
+        self.sync_gate.wait_until_open();
         self.file.sync()
     }
 }
 
-impl Disk for SlowDisk {
-    /// A replica's number is what a node reads first of it, on a thread that may wait.
+impl FileSystem for SlowDisk {
+    /// The replica id is the first file of a replica that a node reads, on a thread that may block.
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
         if path.ends_with("replica") {
-            self.opening.pass();
+            self.open_gate.wait_until_open();
         }
         self.disk.read(path)
     }
@@ -85,7 +87,7 @@ impl Disk for SlowDisk {
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
-        self.lookers.lock().unwrap().insert(dir.to_owned(), std::thread::current().id());
+        self.listing_threads.lock().unwrap().insert(dir.to_owned(), std::thread::current().id());
         self.disk.list(dir)
     }
 
@@ -93,22 +95,22 @@ impl Disk for SlowDisk {
         self.disk.open(path)
     }
 
-    fn forget_cached(&self, path: &Path) -> io::Result<()> {
-        self.disk.forget_cached(path)
+    fn drop_page_cache(&self, path: &Path) -> io::Result<()> {
+        self.disk.drop_page_cache(path)
     }
 
     fn create(&self, path: &Path) -> io::Result<Box<dyn WriteFile>> {
         let file = self.disk.create(path)?;
         let is_parquet = path.to_string_lossy().contains("parquet");
-        Ok(if is_parquet { Box::new(SlowFile { file, syncing: self.syncing.clone() }) } else { file })
+        Ok(if is_parquet { Box::new(SlowFile { file, sync_gate: self.sync_gate.clone() }) } else { file })
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         self.disk.rename(from, to)
     }
 
-    fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.disk.link(from, to)
+    fn hard_link(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.disk.hard_link(from, to)
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
@@ -123,16 +125,16 @@ impl Disk for SlowDisk {
         self.disk.remove_dir_all(dir)
     }
 
-    fn folder(&self, dir: &Path) -> io::Result<Box<dyn Folder>> {
-        self.disk.folder(dir)
+    fn open_dir(&self, dir: &Path) -> io::Result<Box<dyn Directory>> {
+        self.disk.open_dir(dir)
     }
 
     fn free_bytes(&self, path: &Path) -> io::Result<u64> {
         self.disk.free_bytes(path)
     }
 
-    fn segment(&self, path: &Path, len: u64) -> io::Result<Arc<dyn Segment>> {
-        self.disk.segment(path, len)
+    fn open_segment(&self, path: &Path, len: u64) -> io::Result<Arc<dyn Segment>> {
+        self.disk.open_segment(path, len)
     }
 
     fn nonce(&self) -> io::Result<u64> {

@@ -1,102 +1,106 @@
-//! The answers to statements, in the form that InfluxDB 1 gives them.
+//! Executes `SHOW` statements and formats their results like InfluxDB 1.
 
 use cluster::Access;
 use model::{Catalog, TableSchema};
 use serde_json::{Value, json};
 
-use super::AskSql;
-use super::matching::{Conditions, Names, quoted};
-use super::statement::{Asked, POINTS_TO_SQL, Show};
+use super::SqlRunner;
+use super::matching::{NameMatcher, WhereClause, quote_identifier};
+use super::statement::{ShowKind, ShowStatement, UNSUPPORTED_STATEMENT};
 use crate::request::is_default_policy;
 
-/// Rows that all statements of a request may show, and values that `SHOW TAG VALUES` may read for them: they are all in memory
-/// before the first is sent.
-pub(super) const MAX_SHOWN_ROWS: usize = 100_000;
+/// Maximum number of result rows across all statements of a request, including the values that
+/// `SHOW TAG VALUES` reads. All of them are buffered before the response is sent.
+pub(super) const MAX_RESULT_ROWS: usize = 100_000;
 
-/// The answers to the statements of one request.
-pub(crate) struct Answers<'a> {
-    ask_sql: Option<&'a AskSql>,
-    /// What their sender may see.
+/// Executes the `SHOW` statements of one request.
+pub(crate) struct ShowExecutor<'a> {
+    sql_runner: Option<&'a SqlRunner>,
+    /// The client's permissions.
     access: Access,
-    /// Rows that may still be shown.
-    room: usize,
+    /// Remaining row budget of the request.
+    remaining_rows: usize,
 }
 
-impl<'a> Answers<'a> {
-    /// Answers that ask `ask_sql` for what only rows tell.
-    pub(crate) fn new(ask_sql: Option<&'a AskSql>, access: Access) -> Answers<'a> {
-        Answers { ask_sql, access, room: MAX_SHOWN_ROWS }
+impl<'a> ShowExecutor<'a> {
+    /// Creates an executor that uses `sql_runner` for results that depend on stored rows.
+    pub(crate) fn new(sql_runner: Option<&'a SqlRunner>, access: Access) -> ShowExecutor<'a> {
+        ShowExecutor { sql_runner, access, remaining_rows: MAX_RESULT_ROWS }
     }
 
-    /// One of `results`: the series that a `SHOW` of a database gives, or why it cannot.
-    pub(crate) async fn show(&mut self, catalog: &Catalog, database: &str, asked: &Asked) -> Result<Vec<Value>, String> {
-        if asked.what == Show::RetentionPolicies {
+    /// Executes a database-scoped `SHOW`. Returns the series, or the error message, for one entry
+    /// of `results`.
+    pub(crate) async fn show(&mut self, catalog: &Catalog, database: &str, statement: &ShowStatement) -> Result<Vec<Value>, String> {
+        if statement.kind == ShowKind::RetentionPolicies {
             let policies = self.policies(catalog, database);
             if !policies.is_empty() {
                 return self.series("", &["name", "duration", "shardGroupDuration", "replicaN", "default"], policies);
             }
         }
         let Some(schema) = catalog.database(database) else {
-            // The default database is there before the first write, as far as anybody can tell.
+            // To clients, the default database exists even before the first write.
             return if database == model::schema::DEFAULT_DATABASE {
                 Ok(Vec::new())
             } else {
                 Err(format!("database not found: {database}"))
             };
         };
-        let Asked { what, tables, conditions, limit, offset } = asked;
-        let of_tables = || schema.tables.values().filter(|t| tables.has(&t.name));
-        let shown = offset.saturating_add(*limit);
+        let ShowStatement { kind, tables, conditions, limit, offset } = statement;
+        let matching_tables = || schema.tables.values().filter(|t| tables.matches(&t.name));
+        let page_end = offset.saturating_add(*limit);
         let page = |values: Vec<Value>| values.into_iter().skip(*offset).take(*limit).collect::<Vec<_>>();
-        let mut answers = Vec::new();
-        match what {
-            Show::Measurements => {
+        let mut results = Vec::new();
+        match kind {
+            ShowKind::Measurements => {
                 let mut names = Vec::new();
-                for table in of_tables() {
-                    if names.len() == shown {
+                for table in matching_tables() {
+                    if names.len() == page_end {
                         break;
                     }
                     if conditions.is_empty() || self.has_rows(database, table, None, conditions).await? {
                         names.push(json!([table.name]));
                     }
                 }
-                answers.extend(self.series("measurements", &["name"], page(names))?);
+                results.extend(self.series("measurements", &["name"], page(names))?);
             }
-            Show::RetentionPolicies => unreachable!("a database that is there has one"),
-            Show::TagKeys => {
-                for table in of_tables() {
+            ShowKind::RetentionPolicies => unreachable!("an existing database has a retention policy"),
+            ShowKind::TagKeys => {
+                for table in matching_tables() {
                     let mut keys = Vec::new();
                     for tag in table.tags() {
                         if conditions.is_empty() || self.has_rows(database, table, Some(&tag.name), conditions).await? {
                             keys.push(json!([tag.name]));
                         }
                     }
-                    answers.extend(self.series(&table.name, &["tagKey"], page(keys))?);
+                    results.extend(self.series(&table.name, &["tagKey"], page(keys))?);
                 }
             }
-            Show::FieldKeys => {
-                for table in of_tables() {
+            ShowKind::FieldKeys => {
+                for table in matching_tables() {
                     let keys = table.fields().map(|c| json!([c.name, c.kind.name()])).collect();
-                    answers.extend(self.series(&table.name, &["fieldKey", "fieldType"], page(keys))?);
+                    results.extend(self.series(&table.name, &["fieldKey", "fieldType"], page(keys))?);
                 }
             }
-            Show::TagValues(tags) => {
-                for table in of_tables() {
-                    let values = self.values_of(database, table, tags, conditions, shown).await?;
-                    answers.extend(series(&table.name, &["key", "value"], page(values)));
+            ShowKind::TagValues(tags) => {
+                for table in matching_tables() {
+                    let values = self.tag_values(database, table, tags, conditions, page_end).await?;
+                    results.extend(series(&table.name, &["key", "value"], page(values)));
                 }
             }
         }
-        Ok(answers)
+        Ok(results)
     }
 
-    /// A database's own policy, if it is there, and the others: each is a database of its own, as `/write?rp=` makes it.
+    /// Lists the retention policies of `database`: its default policy, if the database exists, and
+    /// one for each `database/policy` database, as created by `/write?rp=`.
     fn policies(&self, catalog: &Catalog, database: &str) -> Vec<Value> {
-        let row = |name: &str, kept: Option<i64>, is_default: bool| json!([name, duration_text(kept), "168h0m0s", 1, is_default]);
+        let row = |name: &str, retention_ns: Option<i64>, is_default: bool| {
+            json!([name, format_duration(retention_ns), "168h0m0s", 1, is_default])
+        };
         let mut policies: Vec<Value> = catalog.database(database).map(|own| row("autogen", own.retention_ns, true)).into_iter().collect();
-        let beginning = format!("{database}/");
+        let prefix = format!("{database}/");
         for (name, other) in &catalog.databases {
-            if let Some(policy) = name.strip_prefix(&*beginning).filter(|policy| !is_default_policy(policy))
+            if let Some(policy) = name.strip_prefix(&*prefix).filter(|policy| !is_default_policy(policy))
                 && self.access.only_database().is_none_or(|only| only == name)
             {
                 policies.push(row(policy, other.retention_ns, false));
@@ -105,64 +109,67 @@ impl<'a> Answers<'a> {
         policies
     }
 
-    /// The databases as `SHOW DATABASES` gives them to one who may see these.
+    /// Executes `SHOW DATABASES`, listing only the databases that the client has access to.
     pub(crate) fn databases(&mut self, catalog: &Catalog) -> Result<Vec<Value>, String> {
-        let seen = catalog.databases.keys().filter(|name| self.access.only_database().is_none_or(|only| only == *name));
-        let names: Vec<Value> = seen.map(|name| json!([name])).collect();
-        self.take_room(names.len())?;
-        // Unlike other lists this one is there even when it is empty.
+        let visible = catalog.databases.keys().filter(|name| self.access.only_database().is_none_or(|only| only == *name));
+        let names: Vec<Value> = visible.map(|name| json!([name])).collect();
+        self.charge_rows(names.len())?;
+        // Unlike other series, this one is present even when it is empty.
         Ok(vec![json!({"name": "databases", "columns": ["name"], "values": names})])
     }
 
-    /// The first `most` values that these tags have in rows of a table.
-    async fn values_of(
+    /// Returns the first `max_values` distinct values of the matching tags in `table`.
+    async fn tag_values(
         &mut self,
         database: &str,
         table: &TableSchema,
-        tags: &Names,
-        conditions: &Conditions,
-        most: usize,
+        tags: &NameMatcher,
+        conditions: &WhereClause,
+        max_values: usize,
     ) -> Result<Vec<Value>, String> {
         let mut values = Vec::new();
-        let Some(rows) = conditions.of_rows(table) else { return Ok(values) };
-        for tag in table.tags().into_iter().map(|column| &column.name).filter(|name| tags.has(name)) {
-            let wanted = most.saturating_sub(values.len());
-            if wanted == 0 {
+        let Some(predicate) = conditions.to_sql(table) else { return Ok(values) };
+        for tag in table.tags().into_iter().map(|column| &column.name).filter(|name| tags.matches(name)) {
+            let needed = max_values.saturating_sub(values.len());
+            if needed == 0 {
                 break;
             }
-            let of_tag = format!("SELECT DISTINCT {} FROM {}", quoted(tag), quoted(&table.name));
-            // One more than there may be tells that there are too many.
-            let sql = format!("{of_tag} WHERE {0} IS NOT NULL AND {rows} ORDER BY {0} LIMIT {1}", quoted(tag), wanted.min(self.room + 1));
-            let found = self.ask(database, sql).await?;
-            self.take_room(found.len()).map_err(|why| format!("{why}: {of_tag}"))?;
-            values.extend(found.into_iter().map(|value| json!([tag, value])));
+            let select = format!("SELECT DISTINCT {} FROM {}", quote_identifier(tag), quote_identifier(&table.name));
+            // Fetch one row more than the budget allows to detect overflow.
+            let sql = format!(
+                "{select} WHERE {0} IS NOT NULL AND {predicate} ORDER BY {0} LIMIT {1}",
+                quote_identifier(tag),
+                needed.min(self.remaining_rows + 1)
+            );
+            let distinct_values = self.run_sql(database, sql).await?;
+            self.charge_rows(distinct_values.len()).map_err(|reason| format!("{reason}: {select}"))?;
+            values.extend(distinct_values.into_iter().map(|value| json!([tag, value])));
         }
         Ok(values)
     }
 
-    /// Whether a table has a row that meets the conditions, and has this tag.
-    async fn has_rows(&self, database: &str, table: &TableSchema, tag: Option<&str>, conditions: &Conditions) -> Result<bool, String> {
-        let Some(rows) = conditions.of_rows(table) else { return Ok(false) };
-        let with_tag = tag.map(|tag| format!(" AND {} IS NOT NULL", quoted(tag))).unwrap_or_default();
-        let sql = format!("SELECT '' FROM {} WHERE {rows}{with_tag} LIMIT 1", quoted(&table.name));
-        Ok(!self.ask(database, sql).await?.is_empty())
+    /// Returns whether `table` has a row that satisfies `conditions` and has `tag`, if given.
+    async fn has_rows(&self, database: &str, table: &TableSchema, tag: Option<&str>, conditions: &WhereClause) -> Result<bool, String> {
+        let Some(predicate) = conditions.to_sql(table) else { return Ok(false) };
+        let with_tag = tag.map(|tag| format!(" AND {} IS NOT NULL", quote_identifier(tag))).unwrap_or_default();
+        let sql = format!("SELECT '' FROM {} WHERE {predicate}{with_tag} LIMIT 1", quote_identifier(&table.name));
+        Ok(!self.run_sql(database, sql).await?.is_empty())
     }
 
-    async fn ask(&self, database: &str, sql: String) -> Result<Vec<String>, String> {
-        let ask = self.ask_sql.ok_or_else(|| POINTS_TO_SQL.to_owned())?;
-        ask(self.access.clone(), database.to_owned(), sql).await
+    async fn run_sql(&self, database: &str, sql: String) -> Result<Vec<String>, String> {
+        let runner = self.sql_runner.ok_or_else(|| UNSUPPORTED_STATEMENT.to_owned())?;
+        runner(self.access.clone(), database.to_owned(), sql).await
     }
 
     fn series(&mut self, name: &str, columns: &[&str], values: Vec<Value>) -> Result<Vec<Value>, String> {
-        self.take_room(values.len())?;
+        self.charge_rows(values.len())?;
         Ok(series(name, columns, values))
     }
 
-    fn take_room(&mut self, rows: usize) -> Result<(), String> {
-        self.room = self.room.checked_sub(rows).ok_or_else(|| {
+    fn charge_rows(&mut self, rows: usize) -> Result<(), String> {
+        self.remaining_rows = self.remaining_rows.checked_sub(rows).ok_or_else(|| {
             format!(
-                "the answer would have more than {MAX_SHOWN_ROWS} rows (limit max_shown_rows, fixed): name a table with FROM, take LIMIT, \
-                 send fewer statements at a time, or ask in SQL"
+                "the result would have more than {MAX_RESULT_ROWS} rows (limit max_shown_rows, fixed): add FROM or LIMIT, send fewer statements at a time, or use SQL"
             )
         })?;
         Ok(())
@@ -173,15 +180,15 @@ fn series(name: &str, columns: &[&str], values: Vec<Value>) -> Vec<Value> {
     if values.is_empty() {
         return Vec::new();
     }
-    let mut one = json!({"columns": columns, "values": values});
+    let mut entry = json!({"columns": columns, "values": values});
     if !name.is_empty() {
-        one["name"] = json!(name);
+        entry["name"] = json!(name);
     }
-    vec![one]
+    vec![entry]
 }
 
-/// The text of a duration as InfluxDB writes it.
-fn duration_text(ns: Option<i64>) -> String {
+/// Formats a duration like InfluxDB.
+fn format_duration(ns: Option<i64>) -> String {
     let seconds = ns.unwrap_or(0) / 1_000_000_000;
     match seconds {
         0 => "0s".to_owned(),

@@ -1,28 +1,30 @@
-//! Which names and tag values a statement of InfluxDB 1 means: those that it lists, those that match its patterns, or all others.
+//! Matchers for names and tag values in InfluxQL statements: literal lists, regular expressions and
+//! their negations.
 //!
-//! A tag that a row lacks is an empty text to InfluxDB: `"host" != 'a'` and `"host" =~ /.*/` hold for such a row too.
+//! InfluxDB treats a missing tag as an empty string, so `"host" != 'a'` and `"host" =~ /.*/` also
+//! match rows without that tag.
 
 use std::collections::BTreeSet;
 
 use model::{ColumnKind, TableSchema};
 use regex::{Regex, RegexBuilder};
 
-/// Bytes that a pattern may take once it is compiled, and as many to search with it.
+/// Maximum size in bytes of a compiled regular expression, and separately of its DFA cache.
 const MAX_PATTERN_BYTES: usize = 1 << 20;
 
-/// A regular expression.
+/// A compiled regular expression.
 #[derive(Clone, Debug)]
 pub(crate) struct Pattern(Regex);
 
 impl Pattern {
-    /// The pattern that stands between two slashes.
+    /// Compiles the text between the slashes of a regex literal.
     pub(crate) fn new(text: &str) -> Result<Pattern, String> {
         let compiled = RegexBuilder::new(text).size_limit(MAX_PATTERN_BYTES).dfa_size_limit(MAX_PATTERN_BYTES).build();
         compiled.map(Pattern).map_err(|error| {
-            // The lines above the last one draw the place.
+            // Keep only the last line. The preceding ones point at the error position.
             let error = error.to_string();
-            let why = error.lines().last().unwrap_or_default();
-            format!("the regular expression is wrong: {}", why.strip_prefix("error: ").unwrap_or(why))
+            let reason = error.lines().last().unwrap_or_default();
+            format!("invalid regular expression: {}", reason.strip_prefix("error: ").unwrap_or(reason))
         })
     }
 }
@@ -35,96 +37,96 @@ impl PartialEq for Pattern {
 
 impl Eq for Pattern {}
 
-/// Some names or values.
+/// Matches a set of names or tag values.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Names {
+pub(crate) struct NameMatcher {
     pub(crate) listed: BTreeSet<String>,
     pub(crate) patterns: Vec<Pattern>,
-    /// Whether all others are meant.
-    pub(crate) all_but: bool,
+    /// Whether the match is inverted.
+    pub(crate) negated: bool,
 }
 
-impl Names {
-    /// Every name there is.
-    pub(crate) fn all() -> Names {
-        Names { all_but: true, ..Names::default() }
+impl NameMatcher {
+    /// Matches every name.
+    pub(crate) fn all() -> NameMatcher {
+        NameMatcher { negated: true, ..NameMatcher::default() }
     }
 
-    /// These names.
-    pub(crate) fn listed(names: impl IntoIterator<Item = String>) -> Names {
-        Names { listed: names.into_iter().collect(), ..Names::default() }
+    /// Matches exactly `names`.
+    pub(crate) fn listed(names: impl IntoIterator<Item = String>) -> NameMatcher {
+        NameMatcher { listed: names.into_iter().collect(), ..NameMatcher::default() }
     }
 
-    /// Those that match.
-    pub(crate) fn matching(pattern: Pattern) -> Names {
-        Names { patterns: vec![pattern], ..Names::default() }
+    /// Matches the names that match `pattern`.
+    pub(crate) fn matching(pattern: Pattern) -> NameMatcher {
+        NameMatcher { patterns: vec![pattern], ..NameMatcher::default() }
     }
 
-    pub(crate) fn has(&self, name: &str) -> bool {
-        (self.listed.contains(name) || self.patterns.iter().any(|pattern| pattern.0.is_match(name))) != self.all_but
+    pub(crate) fn matches(&self, name: &str) -> bool {
+        (self.listed.contains(name) || self.patterns.iter().any(|pattern| pattern.0.is_match(name))) != self.negated
     }
 
-    /// In SQL: whether a tag column has one of them.
-    fn in_column(&self, column: &str) -> String {
-        let column = quoted(column);
-        let listed = self.listed.iter().map(|value| format!("{column} = {}", text(value)));
-        let matching = self.patterns.iter().map(|pattern| format!("{column} ~ {}", text(pattern.0.as_str())));
-        let one_of_them = listed.chain(matching).collect::<Vec<_>>().join(" OR ");
-        let not = if self.all_but { "NOT " } else { "" };
-        let absent = if self.has("") { format!(" OR {column} IS NULL") } else { String::new() };
-        format!("({not}({one_of_them}){absent})")
+    /// Returns the equivalent SQL predicate on a tag column.
+    fn to_sql(&self, column: &str) -> String {
+        let column = quote_identifier(column);
+        let listed = self.listed.iter().map(|value| format!("{column} = {}", quote_string(value)));
+        let matching = self.patterns.iter().map(|pattern| format!("{column} ~ {}", quote_string(pattern.0.as_str())));
+        let any_match = listed.chain(matching).collect::<Vec<_>>().join(" OR ");
+        let not = if self.negated { "NOT " } else { "" };
+        let absent = if self.matches("") { format!(" OR {column} IS NULL") } else { String::new() };
+        format!("({not}({any_match}){absent})")
     }
 }
 
-/// What a `WHERE` says of one tag.
+/// A `WHERE` condition on one tag.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Condition {
+pub(crate) struct TagCondition {
     pub(crate) tag: String,
-    pub(crate) values: Names,
+    pub(crate) values: NameMatcher,
 }
 
-/// A `WHERE`: all conditions of one of the lists hold. Without any list it says nothing.
+/// A `WHERE` clause in disjunctive normal form: an OR of ANDs. An empty clause matches every row.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Conditions(pub(crate) Vec<Vec<Condition>>);
+pub(crate) struct WhereClause(pub(crate) Vec<Vec<TagCondition>>);
 
-impl Conditions {
-    /// Whether every row meets them.
+impl WhereClause {
+    /// Returns whether there are no conditions.
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The same in SQL, for the rows of a table; `None`: none of them can meet them.
-    pub(crate) fn of_rows(&self, table: &TableSchema) -> Option<String> {
-        const EVERY_ROW: &str = "true";
+    /// Returns the equivalent SQL predicate for `table`, or `None` if no row of it can match.
+    pub(crate) fn to_sql(&self, table: &TableSchema) -> Option<String> {
+        const ALWAYS_TRUE: &str = "true";
         if self.is_empty() {
-            return Some(EVERY_ROW.to_owned());
+            return Some(ALWAYS_TRUE.to_owned());
         }
-        let mut lists = Vec::new();
-        for list in &self.0 {
-            let mut all = vec![EVERY_ROW.to_owned()];
-            let mut may_hold = true;
-            for Condition { tag, values } in list {
+        let mut disjuncts = Vec::new();
+        for conjunction in &self.0 {
+            let mut terms = vec![ALWAYS_TRUE.to_owned()];
+            let mut satisfiable = true;
+            for TagCondition { tag, values } in conjunction {
                 match table.column(tag).map(|column| column.kind) {
-                    Some(ColumnKind::Tag { .. }) => all.push(values.in_column(tag)),
-                    // No row of this table has such a tag.
-                    _ => may_hold &= values.has(""),
+                    Some(ColumnKind::Tag { .. }) => terms.push(values.to_sql(tag)),
+                    // The table has no such tag, so it is empty in every row.
+                    _ => satisfiable &= values.matches(""),
                 }
             }
-            if may_hold {
-                lists.push(format!("({})", all.join(" AND ")));
+            if satisfiable {
+                disjuncts.push(format!("({})", terms.join(" AND ")));
             }
         }
-        (!lists.is_empty()).then(|| format!("({})", lists.join(" OR ")))
+        (!disjuncts.is_empty()).then(|| format!("({})", disjuncts.join(" OR ")))
     }
 }
 
-/// A name in SQL.
-pub(crate) fn quoted(name: &str) -> String {
+/// Quotes a SQL identifier.
+pub(crate) fn quote_identifier(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
 
-/// A text in SQL.
-fn text(value: &str) -> String {
+/// Quotes a SQL string literal.
+fn quote_string(value: &str) -> String {
     format!("'{}'", value.replace('\'', "''"))
 }
 
@@ -135,46 +137,46 @@ mod tests {
 
     use super::*;
 
-    fn matching(pattern: &str) -> Names {
-        Names::matching(Pattern::new(pattern).unwrap())
+    fn matching(pattern: &str) -> NameMatcher {
+        NameMatcher::matching(Pattern::new(pattern).unwrap())
     }
 
     #[test]
-    fn names_are_listed_or_match_or_are_all_others() {
-        let cpu = Names::listed(["cpu".to_owned()]);
-        let others = Names { all_but: true, ..cpu.clone() };
-        let cases: [(Names, &[&str]); 7] = [
-            (Names::all(), &["cpu", "Mem", ""]),
-            (Names::default(), &[]),
+    fn matcher_supports_lists_patterns_and_negation() {
+        let cpu = NameMatcher::listed(["cpu".to_owned()]);
+        let others = NameMatcher { negated: true, ..cpu.clone() };
+        let cases: [(NameMatcher, &[&str]); 7] = [
+            (NameMatcher::all(), &["cpu", "Mem", ""]),
+            (NameMatcher::default(), &[]),
             (cpu, &["cpu"]),
             (others, &["Mem", ""]),
             (matching("(?i)m"), &["Mem"]),
-            (Names { all_but: true, ..matching("(?i)m") }, &["cpu", ""]),
+            (NameMatcher { negated: true, ..matching("(?i)m") }, &["cpu", ""]),
             (matching(".*"), &["cpu", "Mem", ""]),
         ];
-        for (names, has) in cases {
-            let found: Vec<&str> = ["cpu", "Mem", ""].into_iter().filter(|name| names.has(name)).collect();
-            assert_eq!(found, has, "{names:?}");
+        for (names, expected) in cases {
+            let actual: Vec<&str> = ["cpu", "Mem", ""].into_iter().filter(|name| names.matches(name)).collect();
+            assert_eq!(actual, expected, "{names:?}");
         }
     }
 
     #[test]
-    fn a_pattern_is_bounded_and_says_what_is_wrong_with_it() {
+    fn invalid_or_oversized_pattern_is_rejected() {
         assert_eq!(Pattern::new("a[").unwrap_err(), "the regular expression is wrong: unclosed character class");
         let error = Pattern::new(r"\w{500}{500}").unwrap_err();
         assert!(error.contains("exceeds size limit"), "{error}");
     }
 
     #[test]
-    fn conditions_become_sql_and_hold_for_rows_without_the_tag_as_for_an_empty_one() {
+    fn conditions_translate_to_sql_treating_missing_tags_as_empty() {
         let mut table = TableSchema::new(TableId(1), DatabaseId(1), "cpu".into());
         for (name, field) in [("host", None), ("usage", Some(ColumnType::F64))] {
             table.add(&NewColumn { name: name.into(), field }, "device_id", 10).unwrap();
         }
-        let condition = |tag: &str, values: Names| Condition { tag: tag.to_owned(), values };
-        let is = |value: &str| Names::listed([value.to_owned()]);
-        let is_not = |value: &str| Names { all_but: true, ..is(value) };
-        let sql = |lists: Vec<Vec<Condition>>| Conditions(lists).of_rows(&table);
+        let condition = |tag: &str, values: NameMatcher| TagCondition { tag: tag.to_owned(), values };
+        let is = |value: &str| NameMatcher::listed([value.to_owned()]);
+        let is_not = |value: &str| NameMatcher { negated: true, ..is(value) };
+        let sql = |disjuncts: Vec<Vec<TagCondition>>| WhereClause(disjuncts).to_sql(&table);
         let some = |text: &str| Some(text.to_owned());
         assert_eq!(sql(vec![]), some("true"));
         assert_eq!(sql(vec![vec![condition("host", is("it's"))]]), some(r#"((true AND (("host" = 'it''s'))))"#));

@@ -1,15 +1,15 @@
-//! The few statements of InfluxDB 1's query language that its clients send before they write and while they look around.
+//! The subset of InfluxQL that InfluxDB 1 clients use for setup and schema exploration.
 //!
-//! `CREATE DATABASE` and `SHOW …`, nothing that reads points: those are asked in SQL. Answers come from the catalog, but for tag
-//! values and what has a `WHERE`: that is asked of whoever can read points, through [`AskSql`].
+//! Only `CREATE DATABASE` and `SHOW …` are supported. Points are queried in SQL. Results come from
+//! the catalog, except that tag values and statements with a `WHERE` clause are translated to SQL
+//! and run through a [`SqlRunner`].
 //!
-//! | file | answers |
+//! | Module | Purpose |
 //! |---|---|
-//! | `http` | the endpoint |
-//! | `statement` | what is asked for |
-//! | `words` | the words that a statement is made of |
-//! | `matching` | which names and tag values it means |
-//! | `answers` | what is there, in InfluxDB's form |
+//! | `lexer` | splits a query into tokens |
+//! | `parser` | parses statements |
+//! | `matcher` | matches names and tag values |
+//! | `show` | executes `SHOW` and formats results like InfluxDB |
 
 mod answers;
 pub(crate) mod http;
@@ -24,6 +24,6 @@ use std::sync::Arc;
 use cluster::Access;
 use futures::future::BoxFuture;
 
-/// Asks a question of a database in the name of a request's sender, `(access, database, SQL)`, and gives the texts in the answer's first
-/// column. Who can is wired by the program.
-pub type AskSql = Arc<dyn Fn(Access, String, String) -> BoxFuture<'static, Result<Vec<String>, String>> + Send + Sync>;
+/// Callback that runs a query on behalf of a client. It takes `(access, database, SQL)` and returns
+/// the first result column as strings. The server supplies it at startup.
+pub type SqlRunner = Arc<dyn Fn(Access, String, String) -> BoxFuture<'static, Result<Vec<String>, String>> + Send + Sync>;

@@ -1,132 +1,131 @@
-//! What a statement asks for. Pure: nothing is looked up here.
+//! Parser for the supported InfluxQL statements. It does not access the catalog.
 
 use cluster::Permission;
 use model::schema::TIME_COLUMN;
 
-use super::matching::{Condition, Conditions, Names, Pattern};
-use super::words::{Word, words};
+use super::matching::{NameMatcher, Pattern, TagCondition, WhereClause};
+use super::words::{Token, tokenize};
 
-/// Statements that a request may have.
+/// Maximum number of statements per request.
 pub(super) const MAX_STATEMENTS: usize = 100;
-/// Regular expressions that a request may have: each takes memory, and time to be read.
+/// Maximum number of regular expressions per request. Each one takes memory and time to compile.
 pub(super) const MAX_PATTERNS: usize = 20;
 
-/// One statement that is understood.
+/// A supported statement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Statement {
     /// `CREATE DATABASE name [WITH [DURATION d] … [NAME policy]]`
     CreateDatabase { name: String, retention_ns: Option<i64>, policy: Option<String> },
     /// `SHOW DATABASES`
     ShowDatabases,
-    /// Any other `SHOW`, of a database.
-    Show { database: Option<String>, asked: Asked },
+    /// A `SHOW` statement that is scoped to one database.
+    Show { database: Option<String>, show: ShowStatement },
 }
 
-/// What is to be shown of a database.
+/// A database-scoped `SHOW` statement.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Asked {
-    pub(crate) what: Show,
-    pub(crate) tables: Names,
-    /// Only what rows have that meet these.
-    pub(crate) conditions: Conditions,
+pub(crate) struct ShowStatement {
+    pub(crate) kind: ShowKind,
+    pub(crate) tables: NameMatcher,
+    /// Restricts the result to rows that satisfy these conditions.
+    pub(crate) conditions: WhereClause,
     pub(crate) limit: usize,
     pub(crate) offset: usize,
 }
 
-/// What a `SHOW` of a database asks for.
+/// The kind of object that a `SHOW` statement lists.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Show {
+pub(crate) enum ShowKind {
     Measurements,
     TagKeys,
-    /// Of these tags.
-    TagValues(Names),
+    /// The values of the matching tags.
+    TagValues(NameMatcher),
     FieldKeys,
     RetentionPolicies,
 }
 
-/// Why a statement is not understood.
-pub(crate) const POINTS_TO_SQL: &str = "only these are understood here: CREATE DATABASE, SHOW DATABASES, SHOW RETENTION POLICIES, \
-     SHOW MEASUREMENTS [WITH MEASUREMENT = m] [WHERE …], SHOW FIELD KEYS [FROM m], SHOW TAG KEYS [FROM m] [WHERE …], \
-     SHOW TAG VALUES [FROM m] WITH KEY = k [WHERE …]; with ON, LIMIT and OFFSET, with =, !=, =~ and !~ (IN for keys), and with WHERE \
-     \"tag\" = 'text' or =~ /pattern/, joined by AND and OR without parentheses. Ask anything else in SQL, with POST /sql?db=… or \
-     /api/v3/query_sql";
+/// Error message for an unsupported statement.
+pub(crate) const UNSUPPORTED_STATEMENT: &str = "unsupported InfluxQL statement. Supported statements: CREATE DATABASE, SHOW DATABASES, SHOW RETENTION POLICIES, SHOW MEASUREMENTS [WITH MEASUREMENT = m] [WHERE …], SHOW FIELD KEYS [FROM m], SHOW TAG KEYS [FROM m] [WHERE …], SHOW TAG VALUES [FROM m] WITH KEY = k [WHERE …]; with ON, LIMIT and OFFSET, with =, !=, =~ and !~ (IN for keys), and with WHERE \"tag\" = 'text' or =~ /pattern/, joined by AND and OR without parentheses. For anything else use SQL: POST /sql?db=… or /api/v3/query_sql";
 
 impl Statement {
-    /// What its sender must be allowed to do, with which database: the one named, else `database`.
-    pub(crate) fn needs<'a>(&'a self, database: &'a str) -> Option<(Permission, &'a str)> {
+    /// Returns the permission that the statement requires and the database it applies to.
+    /// `database` is the default if the statement names none.
+    pub(crate) fn required_permission<'a>(&'a self, database: &'a str) -> Option<(Permission, &'a str)> {
         match self {
             Statement::CreateDatabase { name, .. } => Some((Permission::Write, name)),
-            // Clients that only write ask for it too; the answer has what its asker may see.
+            // Write-only clients send this too. The result is filtered by the client's access.
             Statement::ShowDatabases => None,
             Statement::Show { database: on, .. } => Some((Permission::Read, on.as_deref().unwrap_or(database))),
         }
     }
 
-    /// Reads the statements of a `q`, which semicolons part.
-    pub(crate) fn read(q: &str) -> Result<Vec<Statement>, String> {
-        let words = words(q)?;
-        if words.iter().filter(|word| matches!(word, Word::Pattern(_))).count() > MAX_PATTERNS {
+    /// Parses the semicolon-separated statements of the `q` parameter.
+    pub(crate) fn parse_all(q: &str) -> Result<Vec<Statement>, String> {
+        let tokens = tokenize(q)?;
+        if tokens.iter().filter(|word| matches!(word, Token::Pattern(_))).count() > MAX_PATTERNS {
             return Err(format!(
-                "these are more than {MAX_PATTERNS} regular expressions (limit max_patterns, fixed): send fewer at a time"
+                "the query has more than {MAX_PATTERNS} regular expressions (limit max_patterns, fixed): send fewer at a time"
             ));
         }
         let mut statements = Vec::new();
-        for words in words.split(|w| *w == Word::Sign(';')).filter(|w| !w.is_empty()) {
+        for tokens in tokens.split(|w| *w == Token::Symbol(';')).filter(|w| !w.is_empty()) {
             if statements.len() == MAX_STATEMENTS {
-                return Err(format!("these are more than {MAX_STATEMENTS} statements (limit max_statements, fixed): send fewer at a time"));
+                return Err(format!(
+                    "the query has more than {MAX_STATEMENTS} statements (limit max_statements, fixed): send fewer at a time"
+                ));
             }
-            let mut reader = Reader { words, at: 0, wrong: None };
-            let statement = reader.statement().filter(|_| reader.at == words.len());
-            let why = || reader.wrong.as_deref().unwrap_or(POINTS_TO_SQL);
-            statements.push(statement.ok_or_else(|| format!("error parsing query: {}", why()))?);
+            let mut parser = StatementParser { tokens, position: 0, pattern_error: None };
+            let statement = parser.statement().filter(|_| parser.position == tokens.len());
+            let reason = || parser.pattern_error.as_deref().unwrap_or(UNSUPPORTED_STATEMENT);
+            statements.push(statement.ok_or_else(|| format!("error parsing query: {}", reason()))?);
         }
         Ok(statements)
     }
 }
 
-struct Reader<'a> {
-    words: &'a [Word],
-    at: usize,
-    /// What is wrong with a pattern.
-    wrong: Option<String>,
+struct StatementParser<'a> {
+    tokens: &'a [Token],
+    position: usize,
+    /// The error from an invalid regular expression, if any.
+    pattern_error: Option<String>,
 }
 
-impl Reader<'_> {
+impl StatementParser<'_> {
     fn keyword(&mut self, keyword: &str) -> Option<()> {
-        match self.words.get(self.at) {
-            Some(Word::Bare(word)) if word.eq_ignore_ascii_case(keyword) => self.at += 1,
+        match self.tokens.get(self.position) {
+            Some(Token::Bare(word)) if word.eq_ignore_ascii_case(keyword) => self.position += 1,
             _ => return None,
         }
         Some(())
     }
 
-    fn sign(&mut self, sign: char) -> Option<()> {
-        (self.words.get(self.at) == Some(&Word::Sign(sign))).then(|| self.at += 1)
+    fn symbol(&mut self, symbol: char) -> Option<()> {
+        (self.tokens.get(self.position) == Some(&Token::Symbol(symbol))).then(|| self.position += 1)
     }
 
-    /// Signs that mean one thing together.
-    fn signs(&mut self, signs: &str) -> Option<()> {
-        let end = self.at + signs.len();
-        let same = self.words.get(self.at..end)?.iter().zip(signs.chars()).all(|(word, sign)| *word == Word::Sign(sign));
-        same.then(|| self.at = end)
+    /// Consumes a multi-character operator.
+    fn operator(&mut self, operator: &str) -> Option<()> {
+        let end = self.position + operator.len();
+        let same = self.tokens.get(self.position..end)?.iter().zip(operator.chars()).all(|(word, symbol)| *word == Token::Symbol(symbol));
+        same.then(|| self.position = end)
     }
 
     fn name(&mut self) -> Option<String> {
-        let (Word::Bare(name) | Word::Quoted(name)) = self.words.get(self.at)? else { return None };
-        self.at += 1;
+        let (Token::Bare(name) | Token::Quoted(name)) = self.tokens.get(self.position)? else { return None };
+        self.position += 1;
         Some(name.clone())
     }
 
-    fn text(&mut self) -> Option<String> {
-        let Word::Text(text) = self.words.get(self.at)? else { return None };
-        self.at += 1;
+    fn string_literal(&mut self) -> Option<String> {
+        let Token::StringLiteral(text) = self.tokens.get(self.position)? else { return None };
+        self.position += 1;
         Some(text.clone())
     }
 
     fn pattern(&mut self) -> Option<Pattern> {
-        let Word::Pattern(text) = self.words.get(self.at)? else { return None };
-        self.at += 1;
-        Pattern::new(text).map_err(|why| self.wrong = Some(why)).ok()
+        let Token::Pattern(text) = self.tokens.get(self.position)? else { return None };
+        self.position += 1;
+        Pattern::new(text).map_err(|reason| self.pattern_error = Some(reason)).ok()
     }
 
     fn number(&mut self) -> Option<usize> {
@@ -147,119 +146,122 @@ impl Reader<'_> {
         }
     }
 
-    /// The rest of a `SHOW` of a database.
+    /// Parses the rest of a database-scoped `SHOW`.
     fn show(&mut self) -> Option<Statement> {
-        let mut what = if self.keyword("measurements").is_some() {
-            Show::Measurements
+        let mut kind = if self.keyword("measurements").is_some() {
+            ShowKind::Measurements
         } else if self.keyword("retention").is_some() {
             self.keyword("policies")?;
-            Show::RetentionPolicies
+            ShowKind::RetentionPolicies
         } else if self.keyword("field").is_some() {
             self.keyword("keys")?;
-            Show::FieldKeys
+            ShowKind::FieldKeys
         } else {
             self.keyword("tag")?;
             match self.keyword("keys") {
-                Some(()) => Show::TagKeys,
+                Some(()) => ShowKind::TagKeys,
                 None => {
                     self.keyword("values")?;
-                    Show::TagValues(Names::default())
+                    ShowKind::TagValues(NameMatcher::default())
                 }
             }
         };
         let database = if self.keyword("on").is_some() { Some(self.name()?) } else { None };
-        let mut tables = Names::all();
-        if !matches!(what, Show::Measurements | Show::RetentionPolicies) && self.keyword("from").is_some() {
+        let mut tables = NameMatcher::all();
+        if !matches!(kind, ShowKind::Measurements | ShowKind::RetentionPolicies) && self.keyword("from").is_some() {
             tables = self.tables()?;
         }
-        if what == Show::Measurements && self.keyword("with").is_some() {
+        if kind == ShowKind::Measurements && self.keyword("with").is_some() {
             self.keyword("measurement")?;
-            tables = self.comparison(Reader::name)?;
+            tables = self.comparison(StatementParser::name)?;
         }
-        if let Show::TagValues(tags) = &mut what {
+        if let ShowKind::TagValues(tags) = &mut kind {
             self.keyword("with")?;
             self.keyword("key")?;
             if self.keyword("in").is_some() {
-                self.sign('(')?;
-                *tags = Names::listed([self.name()?]);
-                while self.sign(',').is_some() {
+                self.symbol('(')?;
+                *tags = NameMatcher::listed([self.name()?]);
+                while self.symbol(',').is_some() {
                     tags.listed.insert(self.name()?);
                 }
-                self.sign(')')?;
+                self.symbol(')')?;
             } else {
-                *tags = self.comparison(Reader::name)?;
+                *tags = self.comparison(StatementParser::name)?;
             }
         }
-        let takes_conditions = matches!(what, Show::Measurements | Show::TagKeys | Show::TagValues(_));
-        let conditions = if takes_conditions && self.keyword("where").is_some() { self.conditions()? } else { Conditions::default() };
+        let takes_conditions = matches!(kind, ShowKind::Measurements | ShowKind::TagKeys | ShowKind::TagValues(_));
+        let conditions = if takes_conditions && self.keyword("where").is_some() { self.conditions()? } else { WhereClause::default() };
         let limit = if self.keyword("limit").is_some() { self.number()? } else { usize::MAX };
         let offset = if self.keyword("offset").is_some() { self.number()? } else { 0 };
-        Some(Statement::Show { database, asked: Asked { what, tables, conditions, limit, offset } })
+        Some(Statement::Show { database, show: ShowStatement { kind, tables, conditions, limit, offset } })
     }
 
-    /// `= name`, `!= name`, `=~ /pattern/` or `!~ /pattern/`; `name` reads what is no pattern.
-    fn comparison(&mut self, name: fn(&mut Self) -> Option<String>) -> Option<Names> {
-        // Longer signs first.
-        for (signs, all_but) in [("=~", false), ("!~", true)] {
-            if self.signs(signs).is_some() {
-                return Some(Names { all_but, ..Names::matching(self.pattern()?) });
+    /// Parses `= name`, `!= name`, `=~ /pattern/` or `!~ /pattern/`. `name` parses the literal
+    /// operand.
+    fn comparison(&mut self, name: fn(&mut Self) -> Option<String>) -> Option<NameMatcher> {
+        // Try the regex operators first, because `=` is a prefix of `=~`.
+        for (operator, negated) in [("=~", false), ("!~", true)] {
+            if self.operator(operator).is_some() {
+                return Some(NameMatcher { negated, ..NameMatcher::matching(self.pattern()?) });
             }
         }
-        for (signs, all_but) in [("=", false), ("!=", true), ("<>", true)] {
-            if self.signs(signs).is_some() {
-                return Some(Names { all_but, ..Names::listed([name(self)?]) });
+        for (operator, negated) in [("=", false), ("!=", true), ("<>", true)] {
+            if self.operator(operator).is_some() {
+                return Some(NameMatcher { negated, ..NameMatcher::listed([name(self)?]) });
             }
         }
         None
     }
 
-    /// `"tag" = 'text' AND "tag" =~ /pattern/ OR …`.
-    fn conditions(&mut self) -> Option<Conditions> {
-        let mut lists = vec![vec![self.condition()?]];
+    /// Parses `"tag" = 'text' AND "tag" =~ /pattern/ OR …`.
+    fn conditions(&mut self) -> Option<WhereClause> {
+        let mut disjuncts = vec![vec![self.condition()?]];
         loop {
             if self.keyword("and").is_some() {
                 let condition = self.condition()?;
-                lists.last_mut().expect("there is one").push(condition);
+                disjuncts.last_mut().expect("the list is never empty").push(condition);
             } else if self.keyword("or").is_some() {
-                lists.push(vec![self.condition()?]);
+                disjuncts.push(vec![self.condition()?]);
             } else {
-                return Some(Conditions(lists));
+                return Some(WhereClause(disjuncts));
             }
         }
     }
 
-    fn condition(&mut self) -> Option<Condition> {
+    fn condition(&mut self) -> Option<TagCondition> {
         let tag = self.name().filter(|name| name != TIME_COLUMN)?;
-        if self.signs("::").is_some() {
+        if self.operator("::").is_some() {
             self.keyword("tag")?;
         }
-        Some(Condition { tag, values: self.comparison(Reader::text)? })
+        Some(TagCondition { tag, values: self.comparison(StatementParser::string_literal)? })
     }
 
-    /// Tables by name or pattern. Of `policy.table`, `database.policy.table` and `database..table` the last name counts.
-    fn tables(&mut self) -> Option<Names> {
-        let mut tables = Names::default();
+    /// Parses a list of table names and patterns. In `policy.table`, `database.policy.table` and
+    /// `database..table` only the last component is used.
+    fn tables(&mut self) -> Option<NameMatcher> {
+        let mut tables = NameMatcher::default();
         loop {
-            if matches!(self.words.get(self.at), Some(Word::Pattern(_))) {
+            if matches!(self.tokens.get(self.position), Some(Token::Pattern(_))) {
                 tables.patterns.push(self.pattern()?);
             } else {
                 let name = self.name()?;
-                if self.sign('.').is_some() {
-                    self.sign('.');
+                if self.symbol('.').is_some() {
+                    self.symbol('.');
                     continue;
                 }
                 tables.listed.insert(name);
             }
-            if self.sign(',').is_none() {
+            if self.symbol(',').is_none() {
                 return Some(tables);
             }
         }
     }
 
-    /// `[DURATION d] [REPLICATION n] [SHARD DURATION d] [NAME n]`: of all that the duration and the name mean something here.
+    /// Parses `[DURATION d] [REPLICATION n] [SHARD DURATION d] [NAME n]`. Returns the duration and
+    /// the name and ignores the other options.
     fn policy(&mut self) -> Option<(Option<i64>, Option<String>)> {
         let (mut retention_ns, mut name) = (None, None);
-        let start = self.at;
+        let start = self.position;
         loop {
             if self.keyword("duration").is_some() {
                 retention_ns = duration_ns(&self.name()?)?;
@@ -271,13 +273,14 @@ impl Reader<'_> {
                 self.keyword("duration")?;
                 self.name()?;
             } else {
-                return (self.at > start).then_some((retention_ns, name));
+                return (self.position > start).then_some((retention_ns, name));
             }
         }
     }
 }
 
-/// `90d`, `1h30m`, `INF` (and 0, which is the same): how long rows are kept.
+/// Parses a retention duration such as `90d` or `1h30m`. Returns `Some(None)` for `INF` or zero,
+/// which mean unlimited, and `None` if `text` is invalid.
 fn duration_ns(text: &str) -> Option<Option<i64>> {
     if text.eq_ignore_ascii_case("inf") {
         return Some(None);

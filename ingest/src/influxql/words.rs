@@ -1,50 +1,51 @@
-//! Takes a text apart into the words of InfluxDB 1's query language.
+//! InfluxQL lexer.
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Word {
-    /// A bare word: a keyword or a name.
+pub(super) enum Token {
+    /// A keyword or an unquoted identifier.
     Bare(String),
-    /// `"a name"`.
+    /// A quoted identifier: `"name"`.
     Quoted(String),
-    /// `'a text'`.
-    Text(String),
-    /// `/a pattern/`.
+    /// A string literal: `'text'`.
+    StringLiteral(String),
+    /// A regex literal: `/pattern/`.
     Pattern(String),
-    /// Any other letter.
-    Sign(char),
+    /// Any other character.
+    Symbol(char),
 }
 
-/// The words of a text, in order.
-pub(super) fn words(q: &str) -> Result<Vec<Word>, String> {
-    let mut words = Vec::new();
-    let mut letters = q.chars().peekable();
-    while let Some(letter) = letters.next() {
-        match letter {
+/// Splits `q` into tokens.
+pub(super) fn tokenize(q: &str) -> Result<Vec<Token>, String> {
+    let mut tokens = Vec::new();
+    let mut chars = q.chars().peekable();
+    while let Some(first) = chars.next() {
+        match first {
             c if c.is_whitespace() => {}
             '"' | '\'' => {
                 let mut text = String::new();
                 loop {
-                    match letters.next() {
-                        None => return Err(format!("error parsing query: a {letter} is not closed")),
-                        Some('\\') => text.extend(letters.next()),
-                        Some(c) if c == letter => break,
+                    match chars.next() {
+                        None => return Err(format!("error parsing query: missing closing {first}")),
+                        Some('\\') => text.extend(chars.next()),
+                        Some(c) if c == first => break,
                         Some(c) => text.push(c),
                     }
                 }
-                words.push(if letter == '"' { Word::Quoted(text) } else { Word::Text(text) });
+                tokens.push(if first == '"' { Token::Quoted(text) } else { Token::StringLiteral(text) });
             }
             '/' => {
                 let mut text = String::new();
-                words.push(loop {
-                    match letters.next() {
-                        // It divides, and nothing that is understood does.
-                        None => break Word::Sign('/'),
-                        Some('/') => break Word::Pattern(text),
-                        Some('\\') if letters.next_if_eq(&'/').is_some() => text.push('/'),
-                        // Whatever else a backslash means is the pattern's business.
+                tokens.push(loop {
+                    match chars.next() {
+                        // No closing slash, so this is a division, which no supported statement
+                        // uses.
+                        None => break Token::Symbol('/'),
+                        Some('/') => break Token::Pattern(text),
+                        Some('\\') if chars.next_if_eq(&'/').is_some() => text.push('/'),
+                        // Leave other escapes to the regex engine.
                         Some('\\') => {
                             text.push('\\');
-                            text.extend(letters.next());
+                            text.extend(chars.next());
                         }
                         Some(c) => text.push(c),
                     }
@@ -52,13 +53,13 @@ pub(super) fn words(q: &str) -> Result<Vec<Word>, String> {
             }
             c if c.is_alphanumeric() || c == '_' => {
                 let mut text = String::from(c);
-                while let Some(c) = letters.next_if(|c| c.is_alphanumeric() || matches!(c, '_' | '-')) {
+                while let Some(c) = chars.next_if(|c| c.is_alphanumeric() || matches!(c, '_' | '-')) {
                     text.push(c);
                 }
-                words.push(Word::Bare(text));
+                tokens.push(Token::Bare(text));
             }
-            c => words.push(Word::Sign(c)),
+            c => tokens.push(Token::Symbol(c)),
         }
     }
-    Ok(words)
+    Ok(tokens)
 }

@@ -1,7 +1,7 @@
-//! Columns under construction: rows are appended, a [`PointBatch`] comes out.
+//! Column builders that accumulate rows and produce a [`PointBatch`].
 //!
-//! They grow in memory that is used again for each batch, and all types alike as 64 bits: so a value costs one store, and a batch is
-//! allocated once, as large as it is.
+//! The buffers are reused across batches and hold every type as 64 bits. Appending a value is
+//! therefore a single store, and each batch is allocated once, at its exact size.
 
 use std::ops::Range;
 
@@ -9,68 +9,70 @@ use model::batch::Numbers;
 use model::schema::ColumnType;
 use model::{Bitmap, ColumnId, FieldColumn, PointBatch, Strings, TableId, Values};
 
-/// Values, absent ones too, beyond which a batch's columns are given up one by one as they are copied: they never all stand twice.
-const MAX_CELLS_KEPT: usize = 256 << 10;
+/// Number of cells, including nulls, above which each column buffer is freed as soon as it is
+/// copied into the batch. This avoids holding a large batch in memory twice.
+const MAX_RETAINED_CELLS: usize = 256 << 10;
 
-/// One table's rows of the body at hand.
+/// Accumulates the rows of one table from the current body.
 #[derive(Default)]
-pub(super) struct Builder {
+pub(super) struct BatchBuilder {
     keys: Vec<u8>,
     key_ends: Vec<u32>,
     row_series: Vec<u32>,
     times: Vec<i64>,
-    /// Behind the first `used` are columns that wait to be used again.
-    columns: Vec<Column>,
+    /// The first `used` columns are active. The rest are retained for reuse.
+    columns: Vec<ColumnBuilder>,
     used: usize,
     values: usize,
 }
 
-/// One field. The rows after its end lack it.
-struct Column {
+/// The values of one field. Rows past the end of `bits` are null.
+struct ColumnBuilder {
     id: ColumnId,
     kind: ColumnType,
-    /// A row each; of a string, where it ends in `texts`.
+    /// One entry per row. For strings it is the end offset in `string_data`.
     bits: Vec<u64>,
-    texts: Vec<u8>,
-    /// Rows that lack it, in order.
-    absent: Vec<Range<u32>>,
+    string_data: Vec<u8>,
+    /// The ranges of null rows, in ascending order.
+    null_ranges: Vec<Range<u32>>,
 }
 
-/// A value on its way into a column of its type.
+/// A value to append to a column of the matching type.
 #[derive(Clone, Copy)]
 pub(super) enum Cell<'a> {
-    /// Of a number; a boolean is 0 or 1.
+    /// The bit pattern of a number, or 0 or 1 for a boolean.
     Bits(u64),
     Str(&'a str),
 }
 
-/// A value as bits and the column it is for; a string is its place in the body and its length, 32 bits each.
+/// A value parsed by the fast path, with its column index. A string is encoded as its offset in the
+/// body (high 32 bits) and its length (low 32 bits).
 #[derive(Clone, Copy)]
-pub(super) struct PlainCell {
+pub(super) struct RawCell {
     pub(super) column: u32,
     pub(super) bits: u64,
 }
 
-impl Builder {
-    /// Rows so far.
+impl BatchBuilder {
+    /// Returns the number of rows.
     #[inline]
     pub(super) fn rows(&self) -> usize {
         self.times.len()
     }
 
-    /// Field columns so far.
+    /// Returns the number of field columns.
     #[inline]
     pub(super) fn columns(&self) -> usize {
         self.used
     }
 
-    /// Values so far, without the absent ones.
+    /// Returns the number of non-null values.
     #[inline]
     pub(super) fn values(&self) -> usize {
         self.values
     }
 
-    /// Adds a series that is not there yet.
+    /// Adds a series that is not yet in the batch and returns its index.
     #[inline]
     pub(super) fn push_series(&mut self, key: &[u8]) -> u32 {
         self.keys.extend_from_slice(key);
@@ -78,44 +80,45 @@ impl Builder {
         (self.key_ends.len() - 1) as u32
     }
 
-    /// Adds a field column that is not there yet; gives its place.
+    /// Adds a field column that is not yet in the batch and returns its slot.
     #[inline]
     pub(super) fn add_column(&mut self, id: ColumnId, kind: ColumnType) -> usize {
         match self.columns.get_mut(self.used) {
-            Some(waiting) => (waiting.id, waiting.kind) = (id, kind),
-            None => self.columns.push(Column::new(id, kind)),
+            Some(spare) => (spare.id, spare.kind) = (id, kind),
+            None => self.columns.push(ColumnBuilder::new(id, kind)),
         }
         self.used += 1;
         self.used - 1
     }
 
-    /// Gives the row at hand a value in the column at `place`; a second one for the same row replaces the first.
+    /// Sets the value of the current row in column `slot`. A second value for the same row replaces
+    /// the first.
     #[inline]
-    pub(super) fn put(&mut self, place: usize, cell: Cell<'_>) {
-        let (row, column) = (self.rows(), &mut self.columns[place]);
+    pub(super) fn put(&mut self, slot: usize, cell: Cell<'_>) {
+        let (row, column) = (self.rows(), &mut self.columns[slot]);
         if column.bits.len() != row {
             column.resize(row);
         }
         let bits = match cell {
             Cell::Bits(bits) => bits,
             Cell::Str(text) => {
-                column.texts.extend_from_slice(text.as_bytes());
-                column.texts.len() as u64
+                column.string_data.extend_from_slice(text.as_bytes());
+                column.string_data.len() as u64
             }
         };
         column.bits.push(bits);
     }
 
-    /// [`put`](Builder::put) for the bits of a [`PlainCell`].
+    /// Like [`put`](BatchBuilder::put), for the bits of a [`RawCell`].
     #[inline]
-    pub(super) fn put_plain(&mut self, place: usize, bits: u64, body: &str) {
-        match self.columns[place].kind {
-            ColumnType::Str => self.put(place, Cell::Str(&body[(bits >> 32) as usize..][..bits as u32 as usize])),
-            _ => self.put(place, Cell::Bits(bits)),
+    pub(super) fn put_raw(&mut self, slot: usize, bits: u64, body: &str) {
+        match self.columns[slot].kind {
+            ColumnType::Str => self.put(slot, Cell::Str(&body[(bits >> 32) as usize..][..bits as u32 as usize])),
+            _ => self.put(slot, Cell::Bits(bits)),
         }
     }
 
-    /// Ends the row at hand, which was given so many values.
+    /// Completes the current row, which has `values` values.
     #[inline]
     pub(super) fn end_row(&mut self, series: u32, time: i64, values: usize) {
         self.values += values;
@@ -123,24 +126,24 @@ impl Builder {
         self.times.push(time);
     }
 
-    /// What was built; then it is empty. `None` if there is no row.
-    pub(super) fn take(&mut self, table: TableId, schema_version: u32) -> Option<PointBatch> {
+    /// Returns the batch and resets the builder, or `None` if it has no rows.
+    pub(super) fn finish(&mut self, table: TableId, schema_version: u32) -> Option<PointBatch> {
         let (rows, used) = (self.rows(), std::mem::take(&mut self.used));
-        let take = |column: &mut Column| {
-            let taken = column.take(rows);
-            if rows * used > MAX_CELLS_KEPT {
-                *column = Column::new(column.id, column.kind);
+        let finish_column = |column: &mut ColumnBuilder| {
+            let finished = column.finish(rows);
+            if rows * used > MAX_RETAINED_CELLS {
+                *column = ColumnBuilder::new(column.id, column.kind);
             }
-            taken
+            finished
         };
         let batch = (rows > 0).then(|| PointBatch {
             table,
             schema_version,
             keys: self.keys.clone(),
-            key_ends: numbers(&self.key_ends, |end| end),
-            row_series: numbers(&self.row_series, |series| series),
-            times: numbers(&self.times, |time| time),
-            columns: self.columns[..used].iter_mut().map(take).collect(),
+            key_ends: map_numbers(&self.key_ends, |end| end),
+            row_series: map_numbers(&self.row_series, |series| series),
+            times: map_numbers(&self.times, |time| time),
+            columns: self.columns[..used].iter_mut().map(finish_column).collect(),
         });
         self.keys.clear();
         self.key_ends.clear();
@@ -150,50 +153,59 @@ impl Builder {
         batch
     }
 
-    /// Bytes of memory that it holds, with rows or without.
-    pub(super) fn bytes(&self) -> usize {
-        let columns: usize = self.columns.iter().map(|column| room(&column.bits) + room(&column.texts) + room(&column.absent)).sum();
-        room(&self.keys) + room(&self.key_ends) + room(&self.row_series) + room(&self.times) + room(&self.columns) + columns
+    /// Returns the allocated capacity in bytes.
+    pub(super) fn allocated_bytes(&self) -> usize {
+        let columns: usize = self
+            .columns
+            .iter()
+            .map(|column| capacity_bytes(&column.bits) + capacity_bytes(&column.string_data) + capacity_bytes(&column.null_ranges))
+            .sum();
+        capacity_bytes(&self.keys)
+            + capacity_bytes(&self.key_ends)
+            + capacity_bytes(&self.row_series)
+            + capacity_bytes(&self.times)
+            + capacity_bytes(&self.columns)
+            + columns
     }
 }
 
-impl Column {
-    fn new(id: ColumnId, kind: ColumnType) -> Column {
-        Column { id, kind, bits: Vec::new(), texts: Vec::new(), absent: Vec::new() }
+impl ColumnBuilder {
+    fn new(id: ColumnId, kind: ColumnType) -> ColumnBuilder {
+        ColumnBuilder { id, kind, bits: Vec::new(), string_data: Vec::new(), null_ranges: Vec::new() }
     }
 
-    /// Takes its last value back, or adds rows that lack it.
+    /// Resizes the column to `rows`, by removing its last value or by appending nulls.
     #[inline(never)]
     fn resize(&mut self, rows: usize) {
         if self.bits.len() < rows {
-            self.absent.push(self.bits.len() as u32..rows as u32);
+            self.null_ranges.push(self.bits.len() as u32..rows as u32);
         }
-        // 0, false or the empty text.
-        self.bits.resize(rows, self.texts.len() as u64);
+        // Null slots hold 0, `false` or the empty string.
+        self.bits.resize(rows, self.string_data.len() as u64);
         if self.kind == ColumnType::Str {
-            self.texts.truncate(self.bits.last().map_or(0, |&end| end as usize));
+            self.string_data.truncate(self.bits.last().map_or(0, |&end| end as usize));
         }
     }
 
-    /// Its values of so many rows; then it is empty.
+    /// Returns the column, padded with nulls to `rows` rows, and resets the builder.
     #[inline]
-    fn take(&mut self, rows: usize) -> FieldColumn {
+    fn finish(&mut self, rows: usize) -> FieldColumn {
         if self.bits.len() != rows {
             self.resize(rows);
         }
         let bits = &self.bits;
         let values = match self.kind {
-            ColumnType::F64 => Values::F64(numbers(bits, f64::from_bits)),
-            ColumnType::I64 => Values::I64(numbers(bits, u64::cast_signed)),
-            ColumnType::U64 => Values::U64(numbers(bits, |bits| bits)),
-            ColumnType::Bool => Values::Bool(Bitmap::of(bits, |&bit| bit == 1)),
+            ColumnType::F64 => Values::F64(map_numbers(bits, f64::from_bits)),
+            ColumnType::I64 => Values::I64(map_numbers(bits, u64::cast_signed)),
+            ColumnType::U64 => Values::U64(map_numbers(bits, |bits| bits)),
+            ColumnType::Bool => Values::Bool(Bitmap::from_predicate(bits, |&bit| bit == 1)),
             ColumnType::Str => {
-                Values::Str(Strings { bytes: std::mem::take(&mut self.texts), ends: bits.iter().map(|&end| end as u32).collect() })
+                Values::Str(Strings { bytes: std::mem::take(&mut self.string_data), ends: bits.iter().map(|&end| end as u32).collect() })
             }
         };
-        let valid = (!self.absent.is_empty()).then(|| {
+        let valid = (!self.null_ranges.is_empty()).then(|| {
             let mut valid = Bitmap::filled(rows, true);
-            self.absent.drain(..).flatten().for_each(|row| valid.set(row as usize, false));
+            self.null_ranges.drain(..).flatten().for_each(|row| valid.set(row as usize, false));
             valid
         });
         self.bits.clear();
@@ -201,17 +213,18 @@ impl Column {
     }
 }
 
-/// A number for each of these. Many are collected as a `Vec`, which copies several at a time.
+/// Maps `from` into `Numbers`. Input that does not fit inline is collected as a `Vec`, which
+/// vectorizes the copy.
 #[inline]
-fn numbers<A: Copy, T: Copy + Default>(from: &[A], number: impl Fn(A) -> T) -> Numbers<T> {
-    let mut few = [T::default(); _];
-    if from.len() > few.len() {
-        return Numbers::from_vec(from.iter().copied().map(number).collect());
+fn map_numbers<A: Copy, T: Copy + Default>(from: &[A], convert: impl Fn(A) -> T) -> Numbers<T> {
+    let mut inline = [T::default(); _];
+    if from.len() > inline.len() {
+        return Numbers::from_vec(from.iter().copied().map(convert).collect());
     }
-    few.iter_mut().zip(from).for_each(|(to, &from)| *to = number(from));
-    Numbers::from_buf_and_len(few, from.len())
+    inline.iter_mut().zip(from).for_each(|(to, &from)| *to = convert(from));
+    Numbers::from_buf_and_len(inline, from.len())
 }
 
-fn room<T>(values: &Vec<T>) -> usize {
+fn capacity_bytes<T>(values: &Vec<T>) -> usize {
     values.capacity() * size_of::<T>()
 }

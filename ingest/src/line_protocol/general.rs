@@ -1,7 +1,8 @@
-//! The whole grammar, one line at a time, as it is written in the interface; slow and sure.
+//! The general parser, which implements the full line protocol grammar one line at a time.
 //!
-//! [`line_end`] finds where a line ends, well formed or not; [`Line::read`] takes one line apart into pieces of its text.
-//! Nothing here knows tables or columns. The fast path (`template.rs`) may answer only what this would answer.
+//! [`line_end`] finds the end of a line, whether valid or not. [`ParsedLine::parse`] splits one
+//! line into spans of its text. This module is independent of the schema. It is the reference for
+//! `fast_path`, which must never produce a different result.
 //!
 //! ```text
 //! line   = [blanks] table *("," tag "=" value) 1*" " field *("," field) [1*" " time] [blanks] [CR]
@@ -9,17 +10,20 @@
 //! string = '"' *( any but '"' and '\' | '\"' | '\\' | '\' ) '"'
 //! ```
 //!
-//! Names and tag values: `\,` `\=` `\ ` stand for the byte after the backslash (in a table's name only `\,` and `\ `), any
-//! other backslash for itself. Outside of a string a newline always ends the line, even behind a backslash.
+//! In names and tag values, `\,`, `\=` and `\ ` are escapes (in a table name only `\,` and `\ `).
+//! Any other backslash is literal. Outside a string a newline always ends the line, even after a
+//! backslash.
 
 use hashbrown::HashSet;
 
 use super::numbers::{self, NumberError};
 
-/// Where the line that starts at `start` ends: the place of its newline, or the end of the body.
+/// Returns the end of the line that starts at `start`: the offset of its newline, or the end of the
+/// body.
 ///
-/// Newlines inside a string do not end a line. A string starts at a quote right behind an unescaped `=` after the line's
-/// first unescaped space; if it never ends, neither does its line. Comments end at their first newline.
+/// Newlines inside a string do not end a line. A string starts at a quote that directly follows an
+/// unescaped `=` after the first unescaped space. An unterminated string extends to the end of the
+/// body. A comment ends at its first newline.
 pub(super) fn line_end(body: &[u8], start: usize) -> usize {
     let rest = &body[start..];
     let first_newline = |from: usize| memchr::memchr(b'\n', &rest[from..]).map_or(rest.len(), |p| from + p);
@@ -28,7 +32,7 @@ pub(super) fn line_end(body: &[u8], start: usize) -> usize {
         return start + first_newline(at);
     }
     let newline = first_newline(at);
-    // The series part: up to the first unescaped space.
+    // Skip the table and tags, up to the first unescaped space.
     loop {
         match memchr::memchr(b' ', &rest[at..newline]) {
             None => return start + newline,
@@ -40,7 +44,7 @@ pub(super) fn line_end(body: &[u8], start: usize) -> usize {
             }
         }
     }
-    // The fields: look for `="` or the newline, whichever comes first.
+    // In the fields, look for `="` or the newline, whichever comes first.
     let mut newline = newline;
     loop {
         match memchr::memchr(b'"', &rest[at..newline]) {
@@ -62,7 +66,7 @@ pub(super) fn line_end(body: &[u8], start: usize) -> usize {
     }
 }
 
-/// The place of the quote that ends the string whose text starts at `at`.
+/// Returns the offset of the closing quote of the string whose contents start at `at`.
 fn string_end(bytes: &[u8], mut at: usize) -> Option<usize> {
     loop {
         at += memchr::memchr2(b'"', b'\\', bytes.get(at..)?)?;
@@ -73,80 +77,81 @@ fn string_end(bytes: &[u8], mut at: usize) -> Option<usize> {
     }
 }
 
-/// What separates nothing: it may stand before and after a line.
+/// Returns whether `byte` is whitespace that may precede or follow a line.
 pub(super) fn is_blank(byte: u8) -> bool {
     byte == b' ' || byte == b'\t'
 }
 
-/// A piece of a line, or of the text that escapes were taken out of.
+/// A byte range in the line or, if `unescaped` is set, in the unescape buffer.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Piece {
+pub(super) struct Span {
     start: u32,
     end: u32,
     unescaped: bool,
 }
 
-impl Piece {
-    /// Its text; `copied` is what escapes were taken out of.
+impl Span {
+    /// Returns the text of the span. `copied` is the unescape buffer.
     fn text<'a>(self, line: &'a str, copied: &'a str) -> &'a str {
         let from = if self.unescaped { copied } else { line };
         &from[self.start as usize..self.end as usize]
     }
 }
 
-/// A field's value; a string is a piece.
+/// A parsed field value.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Value {
     F64(f64),
     I64(i64),
     U64(u64),
     Bool(bool),
-    Str(Piece),
+    Str(Span),
 }
 
-/// What is wrong with a line, and where.
+/// A syntax error in a line.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Fault {
-    /// Bytes of the line before the place.
-    pub(super) at: usize,
-    /// What is wrong, for people.
+pub(super) struct SyntaxError {
+    /// Byte offset of the error in the line.
+    pub(super) offset: usize,
+    /// Human-readable description.
     pub(super) reason: String,
 }
 
-fn fault<T>(at: usize, reason: impl Into<String>) -> Result<T, Fault> {
-    Err(Fault { at, reason: reason.into() })
+fn syntax_error<T>(offset: usize, reason: impl Into<String>) -> Result<T, SyntaxError> {
+    Err(SyntaxError { offset, reason: reason.into() })
 }
 
-/// One line taken apart; reused from line to line.
+/// The components of one line. The buffers are reused across lines.
 #[derive(Default)]
-pub(super) struct Line {
-    pub(super) table: Piece,
-    pub(super) tags: Vec<(Piece, Piece)>,
-    pub(super) fields: Vec<(Piece, Value)>,
+pub(super) struct ParsedLine {
+    pub(super) table: Span,
+    pub(super) tags: Vec<(Span, Span)>,
+    pub(super) fields: Vec<(Span, Value)>,
     pub(super) time: Option<i64>,
-    /// Bytes of the line up to the space that ends the series part.
+    /// Length in bytes of the table and tags, excluding the space that follows them.
     pub(super) series_len: usize,
-    text: String,
+    unescape_buffer: String,
 }
 
-/// Which part of a line a name or tag value is.
+/// The syntactic role of a name or tag value.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Part {
+enum NameKind {
     Table,
     TagName,
     TagValue,
     FieldName,
 }
 
-impl Line {
-    /// The text of a piece of `line`, the one that was read last.
-    pub(super) fn text<'a>(&'a self, line: &'a str, piece: Piece) -> &'a str {
-        piece.text(line, &self.text)
+impl ParsedLine {
+    /// Returns the text of `span`. `line` must be the most recently parsed line.
+    pub(super) fn text<'a>(&'a self, line: &'a str, span: Span) -> &'a str {
+        span.text(line, &self.unescape_buffer)
     }
 
-    /// Leaves out each field that a later one of the same name replaces. Whether there was any.
-    pub(super) fn leave_out_replaced(&mut self, line: &str) -> bool {
-        let (fields, copied) = (&mut self.fields, self.text.as_str());
+    /// Removes every field that is overridden by a later field of the same name. Returns whether
+    /// any was removed.
+    pub(super) fn remove_overridden_fields(&mut self, line: &str) -> bool {
+        let (fields, copied) = (&mut self.fields, self.unescape_buffer.as_str());
         let before = fields.len();
         let mut later = HashSet::with_capacity(before);
         fields.reverse();
@@ -155,19 +160,19 @@ impl Line {
         fields.len() < before
     }
 
-    /// Takes `line` apart. It starts with its table and ends with its last letter: no blanks around it, no newline.
-    pub(super) fn read(&mut self, line: &str) -> Result<(), Fault> {
+    /// Parses `line`, which must have no surrounding blanks and no line terminator.
+    pub(super) fn parse(&mut self, line: &str) -> Result<(), SyntaxError> {
         self.tags.clear();
         self.fields.clear();
-        self.text.clear();
+        self.unescape_buffer.clear();
         self.time = None;
         let bytes = line.as_bytes();
 
-        let (table, mut at) = self.name(line, 0, Part::Table)?;
+        let (table, mut at) = self.parse_name(line, 0, NameKind::Table)?;
         self.table = table;
         while bytes.get(at) == Some(&b',') {
-            let (name, end) = self.name(line, at + 1, Part::TagName)?;
-            let (value, end) = self.name(line, end + 1, Part::TagValue)?;
+            let (name, end) = self.parse_name(line, at + 1, NameKind::TagName)?;
+            let (value, end) = self.parse_name(line, end + 1, NameKind::TagValue)?;
             self.tags.push((name, value));
             at = end;
         }
@@ -175,18 +180,18 @@ impl Line {
 
         at = skip_spaces(bytes, at);
         if at == bytes.len() {
-            return fault(at, "no field: expected ' field=value'");
+            return syntax_error(at, "no field: expected ' field=value'");
         }
         loop {
-            let (name, end) = self.name(line, at, Part::FieldName)?;
-            let (value, end) = self.value(line, end + 1)?;
+            let (name, end) = self.parse_name(line, at, NameKind::FieldName)?;
+            let (value, end) = self.parse_value(line, end + 1)?;
             self.fields.push((name, value));
             at = end;
             match bytes.get(at) {
                 Some(b',') => at += 1,
                 Some(b' ') => break,
                 None => return Ok(()),
-                Some(_) => return fault(at, "unexpected text after a string: expected ',' or a space"),
+                Some(_) => return syntax_error(at, "unexpected text after a string: expected ',' or a space"),
             }
         }
 
@@ -195,110 +200,124 @@ impl Line {
             return Ok(());
         }
         let end = bytes[at..].iter().position(|&b| b == b' ').map_or(bytes.len(), |p| at + p);
-        match numbers::integer(&bytes[at..end]) {
+        match numbers::parse_integer(&bytes[at..end]) {
             Ok(time) => self.time = Some(time),
-            Err(NumberError::Malformed) => return fault(at, format!("invalid time '{}': expected an integer", shown(&line[at..end]))),
-            Err(NumberError::OutOfRange) => return fault(at, format!("time '{}' is out of range", shown(&line[at..end]))),
+            Err(NumberError::Malformed) => {
+                return syntax_error(at, format!("invalid time '{}': expected an integer", truncate(&line[at..end])));
+            }
+            Err(NumberError::OutOfRange) => return syntax_error(at, format!("time '{}' is out of range", truncate(&line[at..end]))),
         }
         let after = skip_spaces(bytes, end);
         if after < bytes.len() {
-            return fault(after, "unexpected text after the time");
+            return syntax_error(after, "unexpected text after the time");
         }
         Ok(())
     }
 
-    /// Reads a name or tag value from `start` up to what ends it; gives it and where it ends.
-    fn name(&mut self, line: &str, start: usize, part: Part) -> Result<(Piece, usize), Fault> {
+    /// Parses a name or tag value from `start` up to its delimiter. Returns its span and end
+    /// offset.
+    fn parse_name(&mut self, line: &str, start: usize, kind: NameKind) -> Result<(Span, usize), SyntaxError> {
         let bytes = line.as_bytes();
         let mut at = start;
         let mut copied = None;
         let mut from = start;
-        let stop = loop {
+        let delimiter = loop {
             match bytes.get(at) {
                 None => break None,
                 Some(b'\\') => match bytes.get(at + 1) {
-                    None => return fault(at, "unfinished escape: the line ends with a backslash"),
-                    Some(&next) if next == b',' || next == b' ' || (next == b'=' && part != Part::Table) => {
-                        copied.get_or_insert(self.text.len());
-                        self.text.push_str(&line[from..at]);
+                    None => return syntax_error(at, "unfinished escape: the line ends with a backslash"),
+                    Some(&next) if next == b',' || next == b' ' || (next == b'=' && kind != NameKind::Table) => {
+                        copied.get_or_insert(self.unescape_buffer.len());
+                        self.unescape_buffer.push_str(&line[from..at]);
                         from = at + 1;
                         at += 2;
                     }
                     Some(_) => at += 1,
                 },
-                Some(&stop) if stop == b',' || stop == b' ' || (stop == b'=' && part != Part::Table) => break Some(stop),
+                Some(&delimiter) if delimiter == b',' || delimiter == b' ' || (delimiter == b'=' && kind != NameKind::Table) => {
+                    break Some(delimiter);
+                }
                 Some(_) => at += 1,
             }
         };
         let empty = at == start;
-        match (part, stop) {
-            (Part::Table, _) if empty => return fault(at, "empty table name"),
-            (Part::TagName, _) if empty => return fault(at, "empty tag name"),
-            (Part::TagName, Some(b'=')) => {}
-            (Part::TagName, _) => return fault(at, format!("tag '{}' has no value: expected '='", shown(&line[start..at]))),
-            (Part::TagValue, _) if empty => return fault(at, "empty tag value"),
-            (Part::TagValue, Some(b'=')) => return fault(at, "unescaped '=' in a tag value: write '\\='"),
-            (Part::FieldName, _) if empty => return fault(at, "empty field name"),
-            (Part::FieldName, Some(b'=')) => {}
-            (Part::FieldName, _) => return fault(at, format!("field '{}' has no value: expected '='", shown(&line[start..at]))),
-            (Part::Table | Part::TagValue, _) => {}
+        match (kind, delimiter) {
+            (NameKind::Table, _) if empty => return syntax_error(at, "empty table name"),
+            (NameKind::TagName, _) if empty => return syntax_error(at, "empty tag name"),
+            (NameKind::TagName, Some(b'=')) => {}
+            (NameKind::TagName, _) => return syntax_error(at, format!("tag '{}' has no value: expected '='", truncate(&line[start..at]))),
+            (NameKind::TagValue, _) if empty => return syntax_error(at, "empty tag value"),
+            (NameKind::TagValue, Some(b'=')) => return syntax_error(at, "unescaped '=' in a tag value: write '\\='"),
+            (NameKind::FieldName, _) if empty => return syntax_error(at, "empty field name"),
+            (NameKind::FieldName, Some(b'=')) => {}
+            (NameKind::FieldName, _) => {
+                return syntax_error(at, format!("field '{}' has no value: expected '='", truncate(&line[start..at])));
+            }
+            (NameKind::Table | NameKind::TagValue, _) => {}
         }
-        Ok((self.piece(line, copied, from, at), at))
+        Ok((self.finish_span(line, copied, from, at), at))
     }
 
-    /// The piece that ends at `end`: the line's own bytes, or what was copied since `copied` and the bytes from `from`.
-    fn piece(&mut self, line: &str, copied: Option<usize>, from: usize, end: usize) -> Piece {
+    /// Returns the span that ends at `end`. It refers to the line itself if there were no escapes.
+    /// Otherwise it is the unescape buffer from `copied`, extended with `line[from..end]`.
+    fn finish_span(&mut self, line: &str, copied: Option<usize>, from: usize, end: usize) -> Span {
         match copied {
-            None => Piece { start: from as u32, end: end as u32, unescaped: false },
+            None => Span { start: from as u32, end: end as u32, unescaped: false },
             Some(start) => {
-                self.text.push_str(&line[from..end]);
-                Piece { start: start as u32, end: self.text.len() as u32, unescaped: true }
+                self.unescape_buffer.push_str(&line[from..end]);
+                Span { start: start as u32, end: self.unescape_buffer.len() as u32, unescaped: true }
             }
         }
     }
 
-    /// Reads a field's value from `start`; gives it and where it ends.
-    fn value(&mut self, line: &str, start: usize) -> Result<(Value, usize), Fault> {
+    /// Parses the field value at `start`. Returns the value and its end offset.
+    fn parse_value(&mut self, line: &str, start: usize) -> Result<(Value, usize), SyntaxError> {
         let bytes = line.as_bytes();
         if bytes.get(start) == Some(&b'"') {
-            return self.string(line, start + 1);
+            return self.parse_string(line, start + 1);
         }
         let end = bytes[start..].iter().position(|&b| b == b',' || b == b' ').map_or(bytes.len(), |p| start + p);
         let token = &bytes[start..end];
-        let (what, read) = match token {
-            [] => return fault(start, "empty field value"),
-            [digits @ .., b'i'] => ("integer", numbers::integer(digits).map(Value::I64)),
-            [digits @ .., b'u'] => ("unsigned integer", numbers::unsigned(digits).map(Value::U64)),
+        let (type_name, parsed) = match token {
+            [] => return syntax_error(start, "empty field value"),
+            [digits @ .., b'i'] => ("integer", numbers::parse_integer(digits).map(Value::I64)),
+            [digits @ .., b'u'] => ("unsigned integer", numbers::parse_unsigned(digits).map(Value::U64)),
             b"t" | b"T" | b"true" | b"True" | b"TRUE" => ("", Ok(Value::Bool(true))),
             b"f" | b"F" | b"false" | b"False" | b"FALSE" => ("", Ok(Value::Bool(false))),
-            [b'-' | b'.' | b'+' | b'0'..=b'9', ..] => ("float", numbers::float(token).map(Value::F64)),
-            _ => return fault(start, format!("invalid field value '{}'", shown(&line[start..end]))),
+            [b'-' | b'.' | b'+' | b'0'..=b'9', ..] => ("float", numbers::parse_float(token).map(Value::F64)),
+            _ => return syntax_error(start, format!("invalid field value '{}'", truncate(&line[start..end]))),
         };
-        match read {
+        match parsed {
             Ok(value) => Ok((value, end)),
-            Err(NumberError::Malformed) => fault(start, format!("invalid {what} '{}'", shown(&line[start..end]))),
-            Err(NumberError::OutOfRange) => fault(start, format!("{what} '{}' is out of range", shown(&line[start..end]))),
+            Err(NumberError::Malformed) => syntax_error(start, format!("invalid {type_name} '{}'", truncate(&line[start..end]))),
+            Err(NumberError::OutOfRange) => syntax_error(start, format!("{type_name} '{}' is out of range", truncate(&line[start..end]))),
         }
     }
 
-    /// Reads a string whose text starts at `start`; gives it and the place behind its closing quote.
-    fn string(&mut self, line: &str, start: usize) -> Result<(Value, usize), Fault> {
+    /// Parses a string whose contents start at `start`. Returns the value and the offset after its
+    /// closing quote.
+    fn parse_string(&mut self, line: &str, start: usize) -> Result<(Value, usize), SyntaxError> {
         let bytes = line.as_bytes();
         let mut copied = None;
         let mut from = start;
         let mut at = start;
         loop {
             match memchr::memchr2(b'"', b'\\', &bytes[at..]) {
-                None => return fault(start - 1, format!("unfinished string{}: no closing quote", lines_taken(&bytes[start..]))),
+                None => {
+                    return syntax_error(
+                        start - 1,
+                        format!("unterminated string{}: no closing quote", consumed_lines_note(&bytes[start..])),
+                    );
+                }
                 Some(p) => at += p,
             }
             if bytes[at] == b'"' {
-                return Ok((Value::Str(self.piece(line, copied, from, at)), at + 1));
+                return Ok((Value::Str(self.finish_span(line, copied, from, at)), at + 1));
             }
             match bytes.get(at + 1) {
                 Some(b'"' | b'\\') => {
-                    copied.get_or_insert(self.text.len());
-                    self.text.push_str(&line[from..at]);
+                    copied.get_or_insert(self.unescape_buffer.len());
+                    self.unescape_buffer.push_str(&line[from..at]);
                     from = at + 1;
                     at += 2;
                 }
@@ -308,13 +327,14 @@ impl Line {
     }
 }
 
-/// What a refusal says of the lines that a string has taken with it: one without an end takes the rest of the body, and nobody may
-/// think that those are stored.
-pub(super) fn lines_taken(text: &[u8]) -> String {
+/// Returns a note for the error message about the following lines that a string has consumed, or an
+/// empty string if there are none. An unterminated string consumes the rest of the body, and the
+/// client must not assume that those lines were stored.
+pub(super) fn consumed_lines_note(text: &[u8]) -> String {
     match text.split(|b| *b == b'\n').skip(1).filter(|line| !line.trim_ascii().is_empty()).count() {
         0 => String::new(),
-        1 => " (1 line behind it is part of it and not stored)".to_owned(),
-        many => format!(" ({many} lines behind it are part of it and not stored)"),
+        1 => " (it includes 1 following line, which was not stored)".to_owned(),
+        count => format!(" (it includes {count} following lines, which were not stored)"),
     }
 }
 
@@ -322,8 +342,8 @@ fn skip_spaces(bytes: &[u8], at: usize) -> usize {
     at + bytes[at..].iter().take_while(|&&b| b == b' ').count()
 }
 
-/// The start of a text, short enough for a message.
-fn shown(text: &str) -> &str {
+/// Truncates `text` to 64 bytes for use in an error message.
+fn truncate(text: &str) -> &str {
     let mut end = text.len().min(64);
     while !text.is_char_boundary(end) {
         end -= 1;

@@ -1,16 +1,18 @@
-//! Line protocol: the text of a body to [`PointBatch`]es, plus the lines refused and why.
+//! Parses a line protocol body into [`PointBatch`]es and a list of rejected lines.
 //!
-//! [`Parser::parse`] promises: every line of the body is either a row of exactly one batch, or refused with its number and
-//! reason, or empty or a comment; or the schema has to grow first, and then [`Parsed::needs`] says by what. One bad line
-//! harms no other. The answer depends on the body and the options alone, not on what the parser has seen before.
+//! [`Parser::parse`] guarantees that each line is a row of exactly one batch, is rejected with its
+//! line number and a reason, or is blank or a comment. If the schema must be extended first,
+//! [`ParsedBody::schema_changes`] lists the additions. An invalid line does not affect other lines.
+//! The result depends only on the body and the options, never on what the parser has cached.
 //!
-//! Two ways lead to it: `template.rs` reads the lines that look like lines before them, in place and without looking at
-//! their tags; `general.rs` knows the whole grammar and takes every other line apart for `row.rs`. Both agree on every
-//! input. The grammar, sentence by sentence, is in `docs/line-protocol.md`.
+//! There are two code paths, which agree on every input. `fast_path` handles lines that resemble
+//! earlier ones, in place and without parsing their tags. `parser` implements the full grammar and
+//! passes all other lines to `row_builder`. The grammar is specified in `docs/line-protocol.md`.
 //!
-//! Small bodies are cheaper together: `bundle.rs`.
+//! `multi_body` parses several small bodies together, which is cheaper.
 //!
-//! It has no clock, does no IO, and agrees on nothing: that is its caller's business.
+//! The parser reads no clock, performs no I/O and commits no schema changes. Those are left to the
+//! caller.
 
 #[cfg(test)]
 mod agreement;
@@ -37,58 +39,64 @@ use cluster::ShardMap;
 use model::schema::NewColumn;
 use model::{DatabaseSchema, PointBatch, Timestamp};
 
-pub use self::bundle::{Body, ParsedBundle, Taken};
+pub use self::bundle::{AcceptedBody, BodyInput, ParsedBodies};
 pub use self::precision::Precision;
-pub use self::refused::{MAX_ORIGINAL_LINE_BYTES, RefusedKind, RefusedLine};
+pub use self::refused::{MAX_ORIGINAL_LINE_BYTES, RejectedLine, RejectionKind};
 
-use crate::admission::Admitted;
+use crate::admission::AdmissionPermit;
 use crate::error::Error;
-use crate::instants::Instants;
+use crate::instants::TimestampAllocator;
 
-use self::columns::PlainCell;
-use self::general::{Line, is_blank, line_end, lines_taken};
-use self::refused::Refusal;
-use self::series::Series;
-use self::tables::Tables;
-use self::template::NextLines;
-use self::wanted::Wanted;
+use self::columns::RawCell;
+use self::general::{ParsedLine, consumed_lines_note, is_blank, line_end};
+use self::refused::LineError;
+use self::series::SeriesCache;
+use self::tables::TableCache;
+use self::template::Lookahead;
+use self::wanted::SchemaChanges;
 
-/// What some editors begin a text with; no part of its first line.
+/// The UTF-8 byte order mark, which some editors prepend. It is not part of the first line.
 pub(crate) const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
-/// Refused lines that are told one by one; of the others only the count is kept.
-pub const MAX_REFUSED_TOLD: usize = 1_000;
-/// Bytes of one body: offsets into it are 32 bits wide. The door refuses long before.
+/// Maximum number of rejected lines that are reported individually. Further ones are only counted.
+pub const MAX_REPORTED_REJECTIONS: usize = 1_000;
+/// Maximum body size in bytes, because offsets into the body are 32 bits wide. The HTTP layer
+/// enforces a much lower limit.
 pub const MAX_BODY_BYTES: usize = 1 << 30;
 
-/// Values, absent ones too, that the batches of one body may hold (1 GiB), and their share by the body's size: a dense
-/// body has one for every four bytes or more, a sparse one of this share still fits in a large multiple of its text. Eight
-/// bytes of a series key count as one.
+/// Maximum number of cells, including nulls, in the batches of one body (1 GiB).
+///
+/// The budget also scales with the body size through `CELLS_PER_BYTE`. A dense body has at most one
+/// cell per four bytes, and even a sparse one stays within a fixed multiple of its text. Eight
+/// bytes of a series key count as one cell.
 const MAX_CELLS: usize = 1 << 27;
-/// Of these so many are free (8 MiB); the bytes of all others count among what is in flight.
-const FREE_CELLS: usize = 1 << 20;
+/// Number of cells (8 MiB) that are exempt from admission control. The rest are charged as bytes in
+/// flight.
+const UNMETERED_CELLS: usize = 1 << 20;
 const CELLS_PER_BYTE: usize = 16;
 const CELL_BYTES: usize = 8;
-/// Values whose bytes are asked for at a time.
-const CELLS_AT_ONCE: usize = 1 << 16;
+/// Minimum number of cells reserved from admission control at a time.
+const CELL_RESERVATION_STEP: usize = 1 << 16;
 
-/// Bytes of one series key, absent tags not counted; limit `max_series_key_bytes`, fixed. A key stands whole in every record
-/// of the log, and in memory, that has its series.
+/// Maximum size in bytes of a series key, excluding absent tags (fixed limit
+/// `max_series_key_bytes`). Every WAL record and in-memory structure that contains the series
+/// stores the full key.
 pub const MAX_SERIES_KEY_BYTES: usize = 1 << 20;
-/// Bytes of one line where nothing else is set.
+/// Default maximum line length in bytes.
 pub const MAX_LINE_BYTES: usize = 1 << 20;
 
-/// What a body may not exceed; each with the name that its error tells.
+/// Limits enforced while parsing. Each field gives the name that its error message uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LineLimits {
-    /// Bytes of one line; setting `max_line_bytes`.
+    /// Maximum line length in bytes (setting `max_line_bytes`).
     pub line_bytes: usize,
-    /// Columns of one table; limit `max_columns_per_table`.
+    /// Maximum number of columns per table (limit `max_columns_per_table`).
     pub columns_per_table: usize,
-    /// Tables of one database; limit `max_tables_per_database`.
+    /// Maximum number of tables per database (limit `max_tables_per_database`).
     pub tables_per_database: usize,
-    /// Whether there may be no new tables and columns at all; limit `max_schema_bytes`.
-    pub full_schema: bool,
+    /// Whether the catalog is full, so that no tables or columns can be added (limit
+    /// `max_schema_bytes`).
+    pub is_schema_full: bool,
 }
 
 impl Default for LineLimits {
@@ -97,197 +105,219 @@ impl Default for LineLimits {
             line_bytes: MAX_LINE_BYTES,
             columns_per_table: model::schema::MAX_COLUMNS_PER_TABLE,
             tables_per_database: model::schema::MAX_TABLES_PER_DATABASE,
-            full_schema: false,
+            is_schema_full: false,
         }
     }
 }
 
-/// All that a body's meaning depends on besides its bytes.
+/// All inputs to parsing other than the body itself.
 #[derive(Clone, Copy, Debug)]
 pub struct ParseOptions<'a> {
-    /// The unit of written times.
+    /// The unit of timestamps.
     pub precision: Precision,
-    /// When the body arrived; a line without time gets this plus its line number in nanoseconds.
+    /// Arrival time of the body. A line without a timestamp gets this time plus its line number in
+    /// nanoseconds.
     pub arrival: Timestamp,
-    /// What hands out the nanoseconds of such lines, so that no other body has the same; with `None` they follow `arrival`.
-    pub instants: Option<&'a Instants>,
-    /// The database as this node knows it, or `None` if there is no such database yet.
+    /// Allocator that keeps generated timestamps unique across bodies. If `None`, they are based
+    /// directly on `arrival`.
+    pub timestamps: Option<&'a TimestampAllocator>,
+    /// This node's view of the database schema, or `None` if the database does not exist yet.
     pub schema: Option<&'a Arc<DatabaseSchema>>,
-    /// Lines before this instant are refused.
+    /// The retention cutoff. Older points are rejected.
     pub cutoff: Option<Timestamp>,
-    /// What a body may not exceed.
+    /// Limits on lines and on schema growth.
     pub limits: LineLimits,
-    /// To which shard each device belongs, so that rows need not be told apart later; with `None` all go together.
+    /// The shard map, used to partition rows while parsing. If `None`, all rows go to one
+    /// partition.
     pub map: Option<&'a ShardMap>,
-    /// The body's share of what may be in flight, where that is bounded: its values count too.
-    pub admitted: Option<&'a Admitted>,
+    /// The admission permit of the body, if any. Parsed values are charged to it.
+    pub permit: Option<&'a AdmissionPermit>,
 }
 
 impl ParseOptions<'_> {
-    /// The position of the shard that a routing hash belongs to.
+    /// Returns the shard map index of the shard that owns the routing hash.
     #[inline]
-    fn owner(&self, hash: u64) -> u32 {
+    fn shard_index(&self, hash: u64) -> u32 {
         self.map.map_or(0, |map| map.position(hash) as u32)
     }
 }
 
-/// What a body says.
+/// The result of parsing one body.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Parsed {
-    /// The rows, a batch a table and shard; several, in order, where one would hold too many absent values or rows. Empty where
-    /// `needs` is not.
+pub struct ParsedBody {
+    /// One batch per table and shard, or several in order if a single one would have too many nulls
+    /// or rows. Empty if `schema_changes` is not.
     pub batches: Vec<ParsedBatch>,
-    /// Rows of all batches.
+    /// Total number of rows in `batches`.
     pub rows: usize,
-    /// The first [`MAX_REFUSED_TOLD`] lines that were refused, in order.
-    pub refused: Vec<RefusedLine>,
-    /// How many lines were refused.
-    pub refused_lines: usize,
-    /// Whether any was refused because of the schema: a newer one may take it.
-    pub schema_refuses: bool,
-    /// What the times of lines that bring none were counted from, if there are any.
-    pub counted_from: Option<Timestamp>,
-    /// Tables and columns that well-formed lines use and the schema lacks. If there are any: agree on them, then parse
-    /// the body again with the new schema.
-    pub needs: Vec<(Arc<str>, Vec<NewColumn>)>,
+    /// The first [`MAX_REPORTED_REJECTIONS`] rejected lines, in order.
+    pub rejected: Vec<RejectedLine>,
+    /// Total number of rejected lines.
+    pub rejected_count: usize,
+    /// Whether any line was rejected because of the schema, so that a newer schema might accept it.
+    pub has_schema_rejections: bool,
+    /// The base timestamp of the lines without a timestamp, if there are any.
+    pub base_timestamp: Option<Timestamp>,
+    /// Tables and columns that valid lines use but the schema does not have. If there are any, the
+    /// caller must commit them and parse the body again with the new schema.
+    pub schema_changes: Vec<(Arc<str>, Vec<NewColumn>)>,
 }
 
-/// The rows of one table that go to one shard.
+/// The rows of one table for one shard.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ParsedBatch {
     /// The rows.
     pub batch: PointBatch,
-    /// The shard's position in the map that the body was parsed with.
-    pub owner: u32,
+    /// Index of the shard in the map that the body was parsed with.
+    pub shard_index: u32,
 }
 
-/// Reads bodies; keeps between them what makes the next one cheap, within bounds.
+/// A line protocol parser with bounded caches that persist across bodies.
 ///
-/// It remembers one database: turning to another forgets what was remembered, so keep parsers by database.
+/// The caches cover one database and are cleared on a switch to another, so keep separate parsers
+/// per database.
 #[derive(Default)]
 pub struct Parser {
-    tables: Tables,
-    series: Series,
-    wanted: Wanted,
-    line: Line,
-    /// Numbers bodies, to tell this one's marks from older ones.
-    body: u64,
-    /// Numbers lines over all bodies, likewise.
-    serial: u64,
-    /// Tables with rows in this body, in order of their first.
-    touched: Vec<u32>,
-    /// The fields of the line at hand: column of the table, place in the line.
-    bound: Vec<(u32, u32)>,
-    /// The tags of the line at hand: position in the key, place in the line.
+    tables: TableCache,
+    series: SeriesCache,
+    schema_changes: SchemaChanges,
+    line: ParsedLine,
+    /// Incremented for each new set of batches. Distinguishes current series slots from stale ones.
+    batch_epoch: u64,
+    /// Incremented for each line, across bodies. Used to detect duplicate tags.
+    line_serial: u64,
+    /// Tables that have rows in the current body, in order of first appearance.
+    touched_tables: Vec<u32>,
+    /// Fields of the current line, as (column index in the table, field index in the line).
+    bound_fields: Vec<(u32, u32)>,
+    /// Tags of the current line, as (position in the series key, tag index in the line).
     tags: Vec<(u16, u32)>,
     key: Vec<u8>,
-    /// How many more values, absent ones too, the batches of this body may hold.
-    cells: usize,
-    /// How many more may be asked for after these.
-    cells_to_ask_for: usize,
-    /// Why nothing of this body is taken, once that is so.
-    refusal: Option<Error>,
-    /// Bytes of this body.
+    /// Number of cells, including nulls, that are reserved and still unused.
+    available_cells: usize,
+    /// Number of additional cells that the current body may reserve.
+    reservable_cells: usize,
+    /// The error that fails the whole body, once one has occurred.
+    body_error: Option<Error>,
+    /// Size of the current body in bytes.
     body_bytes: usize,
-    /// The values of the line at hand on the fast path.
-    plain: Vec<PlainCell>,
-    /// Its tags, where its series is new: position in the key, place of the value in the line.
-    plain_tags: Vec<(u16, Range<usize>)>,
-    /// The series of the next lines, looked up early.
-    ahead: NextLines,
-    /// The position of the shard that the last row goes to.
-    owner_of_row: Option<u32>,
-    parsed: Parsed,
-    /// Whether every line goes the general way.
+    /// Field values of the current line on the fast path.
+    raw_cells: Vec<RawCell>,
+    /// Tags of the current fast-path line if its series is not cached, as (position in the series
+    /// key, byte range of the value).
+    raw_tags: Vec<(u16, Range<usize>)>,
+    /// Series lookups for the upcoming lines.
+    lookahead: Lookahead,
+    /// Shard map index of the most recently appended row.
+    last_shard_index: Option<u32>,
+    parsed: ParsedBody,
+    /// Whether the fast path is disabled.
     general_only: bool,
 }
 
 impl Parser {
-    /// A parser that remembers nothing yet.
+    /// Creates a parser with empty caches.
     pub fn new() -> Parser {
         Parser::default()
     }
 
-    /// A parser that reads every line the general way: slow, and the measure of the other.
+    /// Creates a parser that never uses the fast path. It is slow and serves as the reference in
+    /// tests.
     pub fn without_fast_path() -> Parser {
         Parser { general_only: true, ..Parser::default() }
     }
 
-    /// Reads a body. An error: its values are more than any body may become, or than may be in flight now.
+    /// Parses a body.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the parsed values exceed the cell budget of the body or the admission limit, or if
+    /// a point without a timestamp would fall before the retention cutoff. Invalid lines are not
+    /// errors and are reported in the result.
     ///
     /// # Panics
     ///
-    /// If the body is larger than [`MAX_BODY_BYTES`].
-    pub fn parse(&mut self, body: &[u8], options: &ParseOptions<'_>) -> Result<Parsed, Error> {
-        assert!(body.len() <= MAX_BODY_BYTES, "a body of {} bytes should have been refused at the door", body.len());
+    /// Panics if the body is larger than [`MAX_BODY_BYTES`].
+    pub fn parse(&mut self, body: &[u8], options: &ParseOptions<'_>) -> Result<ParsedBody, Error> {
+        assert!(body.len() <= MAX_BODY_BYTES, "a body of {} bytes should have been rejected by the HTTP layer", body.len());
         self.begin(body.len(), options);
         let text = std::str::from_utf8(body).ok();
-        let known = text.filter(|_| !self.general_only);
+        let fast_path_text = text.filter(|_| !self.general_only);
         let mut at = if body.starts_with(BYTE_ORDER_MARK) { BYTE_ORDER_MARK.len() } else { 0 };
         let mut line_number = 1;
-        while at < body.len() && self.refusal.is_none() {
-            if let Some(text) = known
-                && let Some(end) = self.take_known(text, at, line_number, options)
+        while at < body.len() && self.body_error.is_none() {
+            if let Some(text) = fast_path_text
+                && let Some(end) = self.try_fast_path(text, at, line_number, options)
             {
                 line_number += 1;
                 at = end + 1;
                 continue;
             }
             let end = line_end(body, at);
-            self.line(body, text, at, end, line_number, options);
+            self.parse_general(body, text, at, end, line_number, options);
             line_number += 1 + memchr::memchr_iter(b'\n', &body[at..end]).count();
             at = end + 1;
         }
         let parsed = self.finish();
-        self.refusal.take().map_or(Ok(parsed), Err)
+        self.body_error.take().map_or(Ok(parsed), Err)
     }
 
     fn begin(&mut self, body_bytes: usize, options: &ParseOptions<'_>) {
-        if let Some(admitted) = options.admitted {
-            // An earlier parse of the same body has left its values.
-            admitted.give_back_beyond(body_bytes as u64);
+        if let Some(permit) = options.permit {
+            // Release the cells reserved by an earlier parse of the same body.
+            permit.shrink_to(body_bytes as u64);
         }
-        if !self.tables.turn_to(options.schema) {
+        if !self.tables.switch_schema(options.schema) {
             self.series.clear();
         }
-        self.ahead.clear();
-        self.body += 1;
-        self.cells = FREE_CELLS;
-        self.cells_to_ask_for = MAX_CELLS.min(FREE_CELLS + CELLS_PER_BYTE * body_bytes) - FREE_CELLS;
+        self.lookahead.clear();
+        self.batch_epoch += 1;
+        self.available_cells = UNMETERED_CELLS;
+        self.reservable_cells = MAX_CELLS.min(UNMETERED_CELLS + CELLS_PER_BYTE * body_bytes) - UNMETERED_CELLS;
         self.body_bytes = body_bytes;
     }
 
-    fn finish(&mut self) -> Parsed {
-        self.end_batches();
-        self.series.bound();
-        self.tables.bound();
+    fn finish(&mut self) -> ParsedBody {
+        self.finish_batches();
+        self.series.enforce_limits();
+        self.tables.enforce_limits();
         let mut parsed = std::mem::take(&mut self.parsed);
-        parsed.needs = self.wanted.take();
-        if !parsed.needs.is_empty() {
+        parsed.schema_changes = self.schema_changes.take();
+        if !parsed.schema_changes.is_empty() {
             parsed.batches.clear();
             parsed.rows = 0;
         }
         parsed
     }
 
-    /// The time of a line that brings none. The first one takes room for all: a body has no more lines than bytes.
-    fn time_of_arrival(&mut self, line_number: usize, options: &ParseOptions<'_>) -> Timestamp {
-        let counted_from = self.parsed.counted_from.get_or_insert_with(|| match options.instants {
-            Some(instants) => instants.take(options.arrival, self.body_bytes),
+    /// Returns the timestamp for a line that has none. The first call allocates one nanosecond per
+    /// body byte, which is an upper limit on the number of lines.
+    fn generate_timestamp(&mut self, line_number: usize, options: &ParseOptions<'_>) -> Timestamp {
+        let base_timestamp = self.parsed.base_timestamp.get_or_insert_with(|| match options.timestamps {
+            Some(timestamps) => timestamps.allocate(options.arrival, self.body_bytes),
             None => options.arrival,
         });
-        Timestamp(counted_from.0.saturating_add(line_number as i64))
+        Timestamp(base_timestamp.0.saturating_add(line_number as i64))
     }
 
-    /// Moves all tables' rows out.
-    fn end_batches(&mut self) {
-        for table in self.touched.drain(..) {
-            self.parsed.rows += self.tables.take(table as usize, &mut self.parsed.batches);
+    /// Moves the rows of all tables into the result.
+    fn finish_batches(&mut self) {
+        for table in self.touched_tables.drain(..) {
+            self.parsed.rows += self.tables.drain_batches(table as usize, &mut self.parsed.batches);
         }
     }
 
-    /// Reads the line `start..end` of the body the general way, whatever it is. Whether it holds a point or was meant to.
-    fn line(&mut self, body: &[u8], text: Option<&str>, start: usize, end: usize, line_number: usize, options: &ParseOptions<'_>) -> bool {
+    /// Handles the line `start..end` with the general parser. Returns `false` for a blank line or
+    /// comment, and `true` for a point, whether valid or not.
+    fn parse_general(
+        &mut self,
+        body: &[u8],
+        text: Option<&str>,
+        start: usize,
+        end: usize,
+        line_number: usize,
+        options: &ParseOptions<'_>,
+    ) -> bool {
         let raw = &body[start..end];
         let raw = raw.strip_suffix(b"\r").unwrap_or(raw);
         let blanks = raw.iter().take_while(|&&b| is_blank(b)).count();
@@ -296,39 +326,39 @@ impl Parser {
         }
         let trailing = raw.iter().rev().take_while(|&&b| is_blank(b)).count();
         let trimmed = start + blanks..start + raw.len() - trailing;
-        let taken = if raw.len() > options.limits.line_bytes {
+        let result = if raw.len() > options.limits.line_bytes {
             let limit = options.limits.line_bytes;
-            let (bytes, taken) = (raw.len(), lines_taken(raw));
-            Err(Refusal::limit(format!("line of {bytes} bytes{taken} is longer than {limit} bytes (setting max_line_bytes)")))
+            let (bytes, consumed_note) = (raw.len(), consumed_lines_note(raw));
+            Err(LineError::limit(format!("line of {bytes} bytes{consumed_note} is longer than {limit} bytes (setting max_line_bytes)")))
         } else {
             match text.map_or_else(|| std::str::from_utf8(&body[trimmed.clone()]), |text| Ok(&text[trimmed.clone()])) {
-                Ok(line) => self.take(line, blanks, line_number, options),
-                Err(error) => Err(Refusal::parse(format!("invalid UTF-8 at column {}", blanks + error.valid_up_to() + 1))),
+                Ok(line) => self.parse_and_append(line, blanks, line_number, options),
+                Err(error) => Err(LineError::parse(format!("invalid UTF-8 at column {}", blanks + error.valid_up_to() + 1))),
             }
         };
-        if let Err(refusal) = taken {
-            self.refuse(raw, line_number, refusal);
+        if let Err(line_error) = result {
+            self.reject_line(raw, line_number, line_error);
         }
         true
     }
 
-    fn refuse(&mut self, raw: &[u8], line_number: usize, refusal: Refusal) {
-        self.parsed.refused_lines += 1;
-        self.parsed.schema_refuses |= refusal.is_of_schema;
-        if self.parsed.refused.len() == MAX_REFUSED_TOLD {
+    fn reject_line(&mut self, raw: &[u8], line_number: usize, line_error: LineError) {
+        self.parsed.rejected_count += 1;
+        self.parsed.has_schema_rejections |= line_error.depends_on_schema;
+        if self.parsed.rejected.len() == MAX_REPORTED_REJECTIONS {
             return;
         }
-        let mut cut = raw.len().min(MAX_ORIGINAL_LINE_BYTES);
-        while cut < raw.len() && cut > 0 && raw[cut] & 0xc0 == 0x80 {
-            cut -= 1;
+        let mut truncated_len = raw.len().min(MAX_ORIGINAL_LINE_BYTES);
+        while truncated_len < raw.len() && truncated_len > 0 && raw[truncated_len] & 0xc0 == 0x80 {
+            truncated_len -= 1;
         }
-        let original_line = String::from_utf8_lossy(&raw[..cut]).into_owned();
-        let Refusal { kind, mut reason, .. } = refusal;
-        // A string that lacks its closing quote ends at the next one, however many lines on that is.
-        let taken = lines_taken(raw);
-        if kind == RefusedKind::Parse && !reason.contains(&taken) {
-            reason.push_str(&taken);
+        let original_line = String::from_utf8_lossy(&raw[..truncated_len]).into_owned();
+        let LineError { kind, mut reason, .. } = line_error;
+        // A string without its closing quote ends at the next quote, which may be many lines later.
+        let consumed_note = consumed_lines_note(raw);
+        if kind == RejectionKind::Parse && !reason.contains(&consumed_note) {
+            reason.push_str(&consumed_note);
         }
-        self.parsed.refused.push(RefusedLine { line_number, original_line, reason, kind });
+        self.parsed.rejected.push(RejectedLine { line_number, original_line, reason, kind });
     }
 }

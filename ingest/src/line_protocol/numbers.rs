@@ -1,22 +1,22 @@
-//! Numbers as line protocol writes them.
+//! Number parsing for line protocol.
 //!
 //! ```text
-//! float    = [-] digits [. digits] [(e|E) [+|-] digits]     finite; too small becomes 0
+//! float    = [-] digits [. digits] [(e|E) [+|-] digits]     finite; underflow becomes 0
 //! integer  = [-] digits i                                   -2^63 .. 2^63 - 1
 //! unsigned = digits u                                       0 .. 2^64 - 1
 //! time     = [-] digits                                     -2^63 .. 2^63 - 1, then scaled
 //! ```
 //!
-//! No leading `+`, no bare `.5` or `5.`, no hexadecimal, no `inf`, no `nan`. A float is the double nearest to the text:
-//! exact for what is a small mantissa and a power of ten (two exact doubles, one correctly rounded division), by
-//! `fast-float2` for the rest.
+//! A leading `+`, `.5`, `5.`, hexadecimal, `inf` and `nan` are not accepted. Floats are correctly
+//! rounded. A small mantissa is divided by a power of ten, which involves two exact doubles and a
+//! single rounding. All other floats are parsed by `fast-float2`.
 
-/// Why some bytes are no number of the kind asked for.
+/// The reason why a token is not a number of the expected type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NumberError {
-    /// They are not spelled like one.
+    /// The syntax is invalid.
     Malformed,
-    /// The number does not fit.
+    /// The value does not fit the type.
     OutOfRange,
 }
 
@@ -25,12 +25,12 @@ use NumberError::{Malformed, OutOfRange};
 const POWERS: [f64; 23] =
     [1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9, 1e10, 1e11, 1e12, 1e13, 1e14, 1e15, 1e16, 1e17, 1e18, 1e19, 1e20, 1e21, 1e22];
 
-/// A float without its type letter, for it has none.
-pub(super) fn float(token: &[u8]) -> Result<f64, NumberError> {
-    let (negative, digits) = sign(token);
-    let whole = digits.iter().take_while(|b| b.is_ascii_digit()).count();
-    let mut rest = &digits[whole..];
-    if whole == 0 {
+/// Parses a float. Floats have no type suffix.
+pub(super) fn parse_float(token: &[u8]) -> Result<f64, NumberError> {
+    let (negative, digits) = split_sign(token);
+    let integer_digits = digits.iter().take_while(|b| b.is_ascii_digit()).count();
+    let mut rest = &digits[integer_digits..];
+    if integer_digits == 0 {
         return Err(Malformed);
     }
     let mut fraction: &[u8] = &[];
@@ -51,9 +51,10 @@ pub(super) fn float(token: &[u8]) -> Result<f64, NumberError> {
         }
     } else if !rest.is_empty() {
         return Err(Malformed);
-    } else if whole + fraction.len() <= 15 {
-        // Fewer than 16 digits are below 2^53 and 10^15 is exact: the one rounding is that of the division.
-        let mantissa = digits[..whole].iter().chain(fraction).fold(0u64, |m, b| m * 10 + u64::from(b - b'0'));
+    } else if integer_digits + fraction.len() <= 15 {
+        // Up to 15 digits fit in 53 bits and 10^15 is exact, so the division is the only rounding
+        // step.
+        let mantissa = digits[..integer_digits].iter().chain(fraction).fold(0u64, |m, b| m * 10 + u64::from(b - b'0'));
         let value = mantissa as f64 / POWERS[fraction.len()];
         return Ok(if negative { -value } else { value });
     }
@@ -61,32 +62,32 @@ pub(super) fn float(token: &[u8]) -> Result<f64, NumberError> {
     if value.is_finite() { Ok(value) } else { Err(OutOfRange) }
 }
 
-/// An integer without its `i`; also a time.
-pub(super) fn integer(token: &[u8]) -> Result<i64, NumberError> {
-    let (negative, digits) = sign(token);
-    let value = unsigned(digits)?;
+/// Parses a timestamp, or an integer without its `i` suffix.
+pub(super) fn parse_integer(token: &[u8]) -> Result<i64, NumberError> {
+    let (negative, digits) = split_sign(token);
+    let value = parse_unsigned(digits)?;
     if negative { 0i64.checked_sub_unsigned(value).ok_or(OutOfRange) } else { i64::try_from(value).map_err(|_| OutOfRange) }
 }
 
-/// An unsigned integer without its `u`.
-pub(super) fn unsigned(digits: &[u8]) -> Result<u64, NumberError> {
+/// Parses an unsigned integer without its `u` suffix.
+pub(super) fn parse_unsigned(digits: &[u8]) -> Result<u64, NumberError> {
     if digits.is_empty() || !digits.iter().all(u8::is_ascii_digit) {
         return Err(Malformed);
     }
     digits.iter().try_fold(0u64, |n, b| n.checked_mul(10)?.checked_add(u64::from(b - b'0'))).ok_or(OutOfRange)
 }
 
-/// Eight bytes from `at`, the first lowest; zeros behind the end.
+/// Loads eight bytes at `at` as a little-endian word, padded with zeros past the end.
 #[inline]
-pub(super) fn word(bytes: &[u8], at: usize) -> u64 {
+pub(super) fn load_word(bytes: &[u8], at: usize) -> u64 {
     match bytes.get(at..at + 8) {
         Some(eight) => u64::from_le_bytes(eight.try_into().expect("eight bytes")),
-        None => last_word(bytes, at),
+        None => load_partial_word(bytes, at),
     }
 }
 
 #[cold]
-fn last_word(bytes: &[u8], at: usize) -> u64 {
+fn load_partial_word(bytes: &[u8], at: usize) -> u64 {
     bytes.iter().skip(at).take(8).rev().fold(0, |word, &b| word << 8 | u64::from(b))
 }
 
@@ -94,28 +95,31 @@ const ZEROS: u64 = u64::from_le_bytes([b'0'; 8]);
 const HIGH_BITS: u64 = 0x8080_8080_8080_8080;
 const LOW_BITS: u64 = 0x0101_0101_0101_0101;
 
-/// The high bit of each byte of `x` that is no digit's value 0..=9; exact up to the first.
+/// Sets the high bit of each byte of `x` that is not in `0..=9`. The result is exact up to the
+/// first such byte.
 #[inline]
-fn not_digits(x: u64) -> u64 {
-    // Adding 0x76 carries 10 and more into the high bit.
+fn non_digit_mask(x: u64) -> u64 {
+    // Adding 0x76 carries into the high bit for values of 10 and above.
     (x.wrapping_add(0x7676_7676_7676_7676) | x) & HIGH_BITS
 }
 
-/// Bytes of a word before the first that is below `-`: a comma, a space, the end of a line; 8 if there is none.
+/// Returns the number of bytes in `w` before the first one below `-` (a comma, space or line end),
+/// or 8 if there is none.
 #[inline]
 fn token_len(w: u64) -> usize {
     (w.wrapping_sub(LOW_BITS * b'-' as u64) & !w & HIGH_BITS).trailing_zeros() as usize / 8
 }
 
-/// Reads digits from `at`: how many there are, and `value` followed by them. The value is right up to 19 digits.
+/// Scans the digits at `at`. Returns their count, and `value` with the digits appended. The value
+/// is correct for up to 19 digits.
 #[inline]
-pub(super) fn digits(bytes: &[u8], mut at: usize, mut value: u64) -> (usize, u64) {
+pub(super) fn scan_digits(bytes: &[u8], mut at: usize, mut value: u64) -> (usize, u64) {
     const POWERS: [u64; 8] = [1, 10, 100, 1_000, 10_000, 100_000, 1_000_000, 10_000_000];
     let start = at;
     loop {
-        let x = word(bytes, at) ^ ZEROS;
-        let n = not_digits(x).trailing_zeros() as usize / 8;
-        // A step of eight is a constant to what follows: the next word need not wait for this one.
+        let x = load_word(bytes, at) ^ ZEROS;
+        let n = non_digit_mask(x).trailing_zeros() as usize / 8;
+        // Advance by a constant so that the next load does not depend on this one.
         if n == 8 {
             value = value.wrapping_mul(100_000_000).wrapping_add(eight_digits(x));
             at += 8;
@@ -128,7 +132,7 @@ pub(super) fn digits(bytes: &[u8], mut at: usize, mut value: u64) -> (usize, u64
     }
 }
 
-/// The number that eight digits make, the first in the lowest byte.
+/// Converts eight digit values, the most significant in the lowest byte, to a number.
 #[inline]
 fn eight_digits(x: u64) -> u64 {
     let pairs = x.wrapping_mul(10).wrapping_add(x >> 8) & 0x00ff_00ff_00ff_00ff;
@@ -136,67 +140,70 @@ fn eight_digits(x: u64) -> u64 {
     fours.wrapping_mul(10_000).wrapping_add(fours >> 32) & 0xffff_ffff
 }
 
-/// The float that starts at `at` and where it ends, if it is finite and spelled right.
+/// Parses the float at `at` in place. Returns the value and its end offset, or `None` if it is
+/// malformed or not finite.
 ///
-/// Most have eight digits or fewer. These are read as one word, without a branch on their sign, their length or where their dot is.
+/// Most floats have at most eight digits. Those are parsed from one word, without branching on the
+/// sign, the length or the position of the decimal point.
 #[inline]
-pub(super) fn plain_float(bytes: &[u8], at: usize) -> Option<(f64, usize)> {
-    let Some(window) = bytes.get(at..).and_then(<[u8]>::first_chunk::<16>) else { return wide_float(bytes, at) };
+pub(super) fn scan_float(bytes: &[u8], at: usize) -> Option<(f64, usize)> {
+    let Some(window) = bytes.get(at..).and_then(<[u8]>::first_chunk::<16>) else { return scan_wide_float(bytes, at) };
     let sign = usize::from(window[0] == b'-');
-    let first = word(window, sign) ^ ZEROS;
-    let stops = not_digits(first);
-    let whole = stops.trailing_zeros() as usize / 8;
-    let dot = usize::from(window[sign + whole] == b'.');
-    // The bytes before the dot, and those behind it in its place.
-    let before = ((stops & stops.wrapping_neg()) >> 7).wrapping_sub(1);
-    let x = (first & before) | ((word(window, sign + dot) ^ ZEROS) & !before);
-    let count = not_digits(x).trailing_zeros() as usize / 8;
+    let first = load_word(window, sign) ^ ZEROS;
+    let non_digits = non_digit_mask(first);
+    let integer_digits = non_digits.trailing_zeros() as usize / 8;
+    let dot = usize::from(window[sign + integer_digits] == b'.');
+    // Remove the decimal point by shifting the bytes after it down by one.
+    let before = ((non_digits & non_digits.wrapping_neg()) >> 7).wrapping_sub(1);
+    let x = (first & before) | ((load_word(window, sign + dot) ^ ZEROS) & !before);
+    let count = non_digit_mask(x).trailing_zeros() as usize / 8;
     let len = sign + dot + count;
-    if whole == 0 || count < whole + dot || window[len] > b',' {
-        return wide_float(bytes, at);
+    if integer_digits == 0 || count < integer_digits + dot || window[len] > b',' {
+        return scan_wide_float(bytes, at);
     }
-    let value = eight_digits(x << (64 - 8 * count)) as f64 / POWERS[count - whole];
+    let value = eight_digits(x << (64 - 8 * count)) as f64 / POWERS[count - integer_digits];
     Some((f64::from_bits(value.to_bits() | (sign as u64) << 63), at + len))
 }
 
-/// The same for any float.
+/// Fallback of [`scan_float`] for floats of any length.
 #[inline(never)]
-fn wide_float(bytes: &[u8], at: usize) -> Option<(f64, usize)> {
+fn scan_wide_float(bytes: &[u8], at: usize) -> Option<(f64, usize)> {
     let negative = bytes.get(at) == Some(&b'-');
     let from = at + usize::from(negative);
-    let (whole, mut mantissa) = digits(bytes, from, 0);
-    let mut end = from + whole;
+    let (integer_digits, mut mantissa) = scan_digits(bytes, from, 0);
+    let mut end = from + integer_digits;
     let mut fraction = 0;
     if bytes.get(end) == Some(&b'.') {
-        (fraction, mantissa) = digits(bytes, end + 1, mantissa);
+        (fraction, mantissa) = scan_digits(bytes, end + 1, mantissa);
         if fraction == 0 {
             return None;
         }
         end += 1 + fraction;
     }
-    if whole == 0 || whole + fraction > 15 || matches!(bytes.get(end), Some(b'e' | b'E')) {
-        return long_float(bytes, at);
+    if integer_digits == 0 || integer_digits + fraction > 15 || matches!(bytes.get(end), Some(b'e' | b'E')) {
+        return scan_long_float(bytes, at);
     }
     let value = mantissa as f64 / POWERS[fraction];
     Some((if negative { -value } else { value }, end))
 }
 
-/// The integer that starts at `at` and where it ends behind its `i`, if it has at most 18 digits.
+/// Parses the integer at `at` in place, if it has at most 18 digits. Returns the value and the
+/// offset after its `i` suffix.
 #[inline]
-pub(super) fn plain_integer(bytes: &[u8], at: usize) -> Option<(i64, usize)> {
-    let w = word(bytes, at);
+pub(super) fn scan_integer(bytes: &[u8], at: usize) -> Option<(i64, usize)> {
+    let w = load_word(bytes, at);
     let len = token_len(w);
     let negative = w as u8 == b'-';
     let (value, end) = if len < 8 {
         let count = len.checked_sub(1 + usize::from(negative)).filter(|&n| n > 0)?;
         let x = ((w >> (8 * u32::from(negative))) ^ ZEROS) << (64 - 8 * count);
-        if (w >> (8 * (len - 1))) as u8 != b'i' || not_digits(x) != 0 {
+        if (w >> (8 * (len - 1))) as u8 != b'i' || non_digit_mask(x) != 0 {
             return None;
         }
         (eight_digits(x), at + len)
     } else {
         let from = at + usize::from(negative);
-        let (count, value) = digits(bytes, from, 0);
+        let (count, value) = scan_digits(bytes, from, 0);
         if count == 0 || count > 18 || bytes.get(from + count) != Some(&b'i') {
             return None;
         }
@@ -206,19 +213,19 @@ pub(super) fn plain_integer(bytes: &[u8], at: usize) -> Option<(i64, usize)> {
     Some(((value as i64 ^ sign) - sign, end))
 }
 
-/// A mask of the first `n` bytes of a word, at most eight.
+/// Returns a mask of the low `n` bytes of a word. `n` saturates at eight.
 #[inline]
-pub(super) fn low_bytes(n: usize) -> u64 {
+pub(super) fn low_bytes_mask(n: usize) -> u64 {
     if n >= 8 { u64::MAX } else { (1 << (8 * n)) - 1 }
 }
 
 #[cold]
-fn long_float(bytes: &[u8], at: usize) -> Option<(f64, usize)> {
+fn scan_long_float(bytes: &[u8], at: usize) -> Option<(f64, usize)> {
     let len = bytes[at..].iter().position(|b| matches!(b, b',' | b' ' | b'\r' | b'\n')).unwrap_or(bytes.len() - at);
-    float(&bytes[at..at + len]).ok().map(|value| (value, at + len))
+    parse_float(&bytes[at..at + len]).ok().map(|value| (value, at + len))
 }
 
-fn sign(token: &[u8]) -> (bool, &[u8]) {
+fn split_sign(token: &[u8]) -> (bool, &[u8]) {
     match token {
         [b'-', digits @ ..] => (true, digits),
         digits => (false, digits),
@@ -249,88 +256,88 @@ mod tests {
             ("9007199254740993", 9007199254740992.0),
             ("999999999999999", 999999999999999.0),
         ] {
-            assert_eq!(float(text.as_bytes()), Ok(value), "{text}");
+            assert_eq!(parse_float(text.as_bytes()), Ok(value), "{text}");
         }
-        assert!(float(b"-0").unwrap().is_sign_negative());
+        assert!(parse_float(b"-0").unwrap().is_sign_negative());
         for text in [
             "", "-", "+1", ".5", "5.", "-.5", "1.e3", "1e", "1e+", "1e1.5", "--1", "1-", "0x10", "1_000", "nan", "NaN", "inf", "-inf",
             "Infinity", "1f", "1,5", "1 ", "١",
         ] {
-            assert_eq!(float(text.as_bytes()), Err(Malformed), "{text}");
+            assert_eq!(parse_float(text.as_bytes()), Err(Malformed), "{text}");
         }
         for text in ["1e309", "-1e309", "1e99999999999999999999"] {
-            assert_eq!(float(text.as_bytes()), Err(OutOfRange), "{text}");
+            assert_eq!(parse_float(text.as_bytes()), Err(OutOfRange), "{text}");
         }
     }
 
     #[test]
-    fn integers_are_refused_out_of_range() {
-        assert_eq!(integer(b"9223372036854775807"), Ok(i64::MAX));
-        assert_eq!(integer(b"-9223372036854775808"), Ok(i64::MIN));
-        assert_eq!(integer(b"-0"), Ok(0));
-        assert_eq!(integer(b"00000000000000000000000042"), Ok(42));
-        assert_eq!(integer(b"9223372036854775808"), Err(OutOfRange));
-        assert_eq!(integer(b"-9223372036854775809"), Err(OutOfRange));
-        assert_eq!(integer(b"99999999999999999999999"), Err(OutOfRange));
-        assert_eq!(unsigned(b"18446744073709551615"), Ok(u64::MAX));
-        assert_eq!(unsigned(b"18446744073709551616"), Err(OutOfRange));
+    fn out_of_range_integers_are_rejected() {
+        assert_eq!(parse_integer(b"9223372036854775807"), Ok(i64::MAX));
+        assert_eq!(parse_integer(b"-9223372036854775808"), Ok(i64::MIN));
+        assert_eq!(parse_integer(b"-0"), Ok(0));
+        assert_eq!(parse_integer(b"00000000000000000000000042"), Ok(42));
+        assert_eq!(parse_integer(b"9223372036854775808"), Err(OutOfRange));
+        assert_eq!(parse_integer(b"-9223372036854775809"), Err(OutOfRange));
+        assert_eq!(parse_integer(b"99999999999999999999999"), Err(OutOfRange));
+        assert_eq!(parse_unsigned(b"18446744073709551615"), Ok(u64::MAX));
+        assert_eq!(parse_unsigned(b"18446744073709551616"), Err(OutOfRange));
         for text in ["", "-", "+1", "1.0", "1e3", "0x1", "1i"] {
-            assert_eq!(integer(text.as_bytes()), Err(Malformed), "{text}");
+            assert_eq!(parse_integer(text.as_bytes()), Err(Malformed), "{text}");
         }
-        assert_eq!(unsigned(b"-1"), Err(Malformed));
+        assert_eq!(parse_unsigned(b"-1"), Err(Malformed));
     }
 
     proptest! {
         #[test]
-        fn a_float_is_the_nearest_double(text in "-?[0-9]{1,25}(\\.[0-9]{1,25})?([eE][+-]?[0-9]{1,3})?") {
+        fn floats_are_correctly_rounded(text in "-?[0-9]{1,25}(\\.[0-9]{1,25})?([eE][+-]?[0-9]{1,3})?") {
             let expected: f64 = text.parse().unwrap();
-            match float(text.as_bytes()) {
+            match parse_float(text.as_bytes()) {
                 Ok(value) => prop_assert_eq!(value.to_bits(), expected.to_bits()),
                 Err(error) => prop_assert!(error == OutOfRange && expected.is_infinite()),
             }
         }
 
         #[test]
-        fn a_float_in_place_is_the_same_float(text in "-?[0-9]{0,18}(\\.[0-9]{0,18})?([eE][+-]?[0-9]{0,3})?", tail in "[, \r\n]?.{0,9}") {
+        fn scan_float_matches_parse_float(text in "-?[0-9]{0,18}(\\.[0-9]{0,18})?([eE][+-]?[0-9]{0,3})?", tail in "[, \r\n]?.{0,9}") {
             let body = format!("{text}{tail}");
-            match plain_float(body.as_bytes(), 0) {
-                Some((value, end)) => prop_assert_eq!(float(&body.as_bytes()[..end]).map(f64::to_bits), Ok(value.to_bits())),
+            match scan_float(body.as_bytes(), 0) {
+                Some((value, end)) => prop_assert_eq!(parse_float(&body.as_bytes()[..end]).map(f64::to_bits), Ok(value.to_bits())),
                 None => {
                     let end = body.find([',', ' ', '\r', '\n']).unwrap_or(body.len());
-                    prop_assert!(float(&body.as_bytes()[..end]).is_err());
+                    prop_assert!(parse_float(&body.as_bytes()[..end]).is_err());
                 }
             }
         }
 
         #[test]
-        fn a_short_float_amid_a_line_is_the_same_float(text in "-?[0-9]{0,9}[.]?[0-9]{0,5}|[-0-9.eé/:]{0,10}", stop in "[, \r\n]") {
-            let read = plain_float(format!("{text}{stop}1767225600000000000").as_bytes(), 0).filter(|(_, end)| *end >= text.len());
-            let expected = float(text.as_bytes()).ok().map(|value| (value.to_bits(), text.len()));
+        fn scan_float_matches_parse_float_mid_line(text in "-?[0-9]{0,9}[.]?[0-9]{0,5}|[-0-9.eé/:]{0,10}", stop in "[, \r\n]") {
+            let read = scan_float(format!("{text}{stop}1767225600000000000").as_bytes(), 0).filter(|(_, end)| *end >= text.len());
+            let expected = parse_float(text.as_bytes()).ok().map(|value| (value.to_bits(), text.len()));
             prop_assert_eq!(read.map(|(value, end)| (value.to_bits(), end)), expected);
         }
 
         #[test]
-        fn an_integer_in_place_is_the_same_integer(text in "-?[0-9]{0,20}i?", tail in "[, \r\n]?.{0,9}") {
+        fn scan_integer_matches_parse_integer(text in "-?[0-9]{0,20}i?", tail in "[, \r\n]?.{0,9}") {
             let body = format!("{text}{tail}");
-            if let Some((value, end)) = plain_integer(body.as_bytes(), 0) {
-                prop_assert_eq!(integer(&body.as_bytes()[..end - 1]), Ok(value));
+            if let Some((value, end)) = scan_integer(body.as_bytes(), 0) {
+                prop_assert_eq!(parse_integer(&body.as_bytes()[..end - 1]), Ok(value));
                 prop_assert_eq!(body.as_bytes()[end - 1], b'i');
             } else if let Some(digits) = text.strip_suffix('i') && tail.starts_with([',', ' ', '\r', '\n']) {
-                prop_assert!(integer(digits.as_bytes()).is_err() || digits.len() > 18);
+                prop_assert!(parse_integer(digits.as_bytes()).is_err() || digits.len() > 18);
             }
         }
 
         #[test]
-        fn digits_are_read_in_place(before in "[a-z]{0,3}", text in "[0-9]{0,19}", tail in "([^0-9].{0,9})?") {
+        fn digits_are_scanned_in_place(before in "[a-z]{0,3}", text in "[0-9]{0,19}", tail in "([^0-9].{0,9})?") {
             let body = format!("{before}{text}{tail}");
             let expected = (text.len(), text.parse().unwrap_or(0));
-            prop_assert_eq!(digits(body.as_bytes(), before.len(), 0), expected);
+            prop_assert_eq!(scan_digits(body.as_bytes(), before.len(), 0), expected);
         }
 
         #[test]
-        fn an_integer_is_what_the_standard_library_reads(text in "-?[0-9]{1,21}") {
-            prop_assert_eq!(integer(text.as_bytes()).ok(), text.parse().ok());
-            prop_assert_eq!(unsigned(text.as_bytes()).ok(), text.parse().ok());
+        fn integer_parsing_matches_std(text in "-?[0-9]{1,21}") {
+            prop_assert_eq!(parse_integer(text.as_bytes()).ok(), text.parse().ok());
+            prop_assert_eq!(parse_unsigned(text.as_bytes()).ok(), text.parse().ok());
         }
     }
 }

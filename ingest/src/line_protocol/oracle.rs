@@ -1,35 +1,38 @@
-//! Our reading of lines compared with that of the `influxdb-line-protocol` crate, the one InfluxDB 3 grew from.
+//! Differential tests against the `influxdb-line-protocol` crate, from which the InfluxDB 3 parser
+//! derives.
 //!
-//! Where both take a line, they must read the same from it. They part ways on purpose (`docs/line-protocol.md` tells users):
+//! If both parsers accept a line, they must produce the same point. The following differences are
+//! intentional and are documented in `docs/line-protocol.md`:
 //!
-//! | input | that crate | here, and why |
+//! | Input | `influxdb-line-protocol` | alluvium |
 //! |---|---|---|
-//! | `\\` in a name or tag value | one backslash | two: only `\,` `\=` `\ ` are escapes (InfluxDB 1 and 2 write them so) |
-//! | `\=` in a table name | the same: `=` is a letter there | |
-//! | `a,b=1` as a tag or field name | the name `a,b` | refused: an unescaped comma separates |
-//! | unescaped `=` in a tag value | a letter | refused, as InfluxDB 1 and 2 do |
-//! | a name that ends in a backslash before `=`, `,` or a space | refused or ended | an escape |
-//! | a backslash before a newline, outside strings | continues the line | the line ends and is refused |
-//! | a tab or NUL inside a line | a tab separates, NUL ends a table name | letters in tag values, refused in names |
-//! | blanks before a line with quotes in its names | may hide a newline | nothing |
-//! | a quote not right behind `=` in the fields | may hide a newline | a letter; the newline ends the line |
-//! | the same tag twice | taken | refused |
-//! | an empty string of digits, `1e999` | infinity | refused: out of range |
-//! | a value or time followed by something else | refused | refused |
-//! | CRLF | refused | the CR belongs to the line end |
-//! | blanks behind the fields of a line without time | refused | nothing |
-//! | the last nanosecond of 64 bits as time | taken | refused: no half-open range could hold it |
-//! | a tag and a field of one name, the name `time`, control characters in names | taken | refused |
+//! | `\\` in a name or tag value | one backslash | two: only `\,` `\=` `\ ` are escapes, as in InfluxDB 1 and 2 |
+//! | `\=` in a table name | literal, because `=` is not special there | the same |
+//! | `a,b=1` as a tag or field | the name `a,b` | rejected: an unescaped comma is a separator |
+//! | unescaped `=` in a tag value | literal | rejected, as in InfluxDB 1 and 2 |
+//! | a name ending in a backslash before `=`, `,` or a space | rejected, or ends the name | an escape |
+//! | a backslash before a newline, outside strings | continues the line | the line ends and is rejected |
+//! | a tab or NUL inside a line | a tab separates, NUL ends a table name | literal in tag values, rejected in names |
+//! | blanks before a line with quotes in its names | may hide a newline | ignored |
+//! | a quote in the fields that does not follow `=` | may hide a newline | literal; the newline ends the line |
+//! | a duplicate tag | accepted | rejected |
+//! | an empty string of digits, `1e999` | infinity | rejected as out of range |
+//! | trailing text after a value or timestamp | rejected | rejected |
+//! | CRLF | rejected | the CR is part of the line ending |
+//! | blanks after the fields of a line without a timestamp | rejected | ignored |
+//! | `i64::MAX` as the timestamp | accepted | rejected: no half-open range can contain it |
+//! | a tag and a field with the same name, the name `time`, control characters in names | accepted | rejected |
 
 use proptest::prelude::*;
 
 use influxdb_line_protocol::{FieldValue, parse_lines};
 
-use super::tests::Database;
+use super::tests::TestDatabase;
 use super::*;
 
-/// What the other crate makes of a body, a text a line; `None` for a line it refuses.
-fn other(body: &str) -> Vec<Option<String>> {
+/// Parses `body` with the reference crate. Returns one canonical string per line, or `None` for a
+/// rejected line.
+fn parse_reference(body: &str) -> Vec<Option<String>> {
     parse_lines(body)
         .map(|line| {
             let line = line.ok()?;
@@ -50,24 +53,24 @@ fn other(body: &str) -> Vec<Option<String>> {
             }
             let mut fields: Vec<String> = fields.iter().map(|(k, v)| format!("{k}={v}")).collect();
             fields.sort();
-            Some(format!("{}{tags} {} {}", line.series.measurement, fields.join(","), line.timestamp.unwrap_or(ARRIVED)))
+            Some(format!("{}{tags} {} {}", line.series.measurement, fields.join(","), line.timestamp.unwrap_or(GENERATED_TIMESTAMP)))
         })
         .collect()
 }
 
-/// What a single line without time gets.
-const ARRIVED: i64 = 1_700_000_000_000_000_001;
+/// The timestamp assigned to a single line without one.
+const GENERATED_TIMESTAMP: i64 = 1_700_000_000_000_000_001;
 
-/// What we make of a single line.
-fn ours(line: &str) -> Option<String> {
-    let mut database = Database::default();
+/// Parses one line with this crate's parser and returns it in canonical form.
+fn parse_ours(line: &str) -> Option<String> {
+    let mut database = TestDatabase::default();
     let parsed = database.parse(&mut Parser::new(), line.as_bytes());
     (parsed.rows == 1).then(|| database.rows(&parsed).remove(0))
 }
 
 #[test]
-fn the_differences_are_the_listed_ones() {
-    for (line, theirs, here) in [
+fn documented_differences_hold() {
+    for (line, theirs, expected) in [
         (r"m,t=a\\b f=1 1", Some(r"m,t=a\b f=1.0 1"), Some(r"m,t=a\\b f=1.0 1")),
         ("m a,b=1 1", Some("m a,b=1.0 1"), None),
         ("m,a,b=1 f=1 1", Some("m,a,b=1 f=1.0 1"), None),
@@ -82,8 +85,8 @@ fn the_differences_are_the_listed_ones() {
         ("m f=1 9223372036854775807", Some("m f=1.0 9223372036854775807"), None),
         (r"a\=b f=1 1", Some(r"a\=b f=1.0 1"), Some(r"a\=b f=1.0 1")),
     ] {
-        assert_eq!(other(line), [theirs.map(str::to_owned)], "theirs: {line}");
-        assert_eq!(ours(line).as_deref(), here, "ours: {line}");
+        assert_eq!(parse_reference(line), [theirs.map(str::to_owned)], "theirs: {line}");
+        assert_eq!(parse_ours(line).as_deref(), expected, "ours: {line}");
     }
 }
 
@@ -91,7 +94,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 1_000, ..ProptestConfig::default() })]
 
     #[test]
-    fn beyond_the_list_both_read_the_same(
+    fn parsers_agree_outside_documented_differences(
         table in "[a-c=\"é]{1,3}|a\\\\,b|a\\\\ b",
         tags in prop::collection::btree_map("[k-m][\"k]?|k\\\\,l|k\\\\=l|k\\\\ l", "[a-z\"é]{1,3}|a\\\\,b|a\\\\=b|a\\\\ b|a\\\\b", 0..4),
         fields in prop::collection::vec(
@@ -106,14 +109,15 @@ proptest! {
     ) {
         let tags: String = tags.iter().map(|(k, v)| format!(",{k}={v}")).collect();
         let fields: Vec<String> = fields.iter().map(|(k, v)| format!("{k}={v}")).collect();
-        let behind = if time.is_empty() { "" } else { &blanks };
-        let line = format!("{table}{tags} {}{time}{behind}", fields.join(","));
-        // Their search for line ends takes blanks before a line for the end of its tags, and then counts quotes there.
+        let trailing = if time.is_empty() { "" } else { &blanks };
+        let line = format!("{table}{tags} {}{time}{trailing}", fields.join(","));
+        // When searching for the line end, the reference parser mistakes leading blanks for the end
+        // of the tags and then counts quotes from there.
         let line = if line.contains('"') { line } else { format!("{blanks}{line}") };
-        let theirs = other(&line).pop().flatten();
+        let theirs = parse_reference(&line).pop().flatten();
         let last_nanosecond = line.trim_end().ends_with(" 9223372036854775807");
         if !last_nanosecond {
-            prop_assert_eq!(ours(&line), theirs, "{}", line);
+            prop_assert_eq!(parse_ours(&line), theirs, "{}", line);
         }
     }
 }

@@ -1,8 +1,8 @@
-//! What one step of a written time is worth, and how a number becomes nanoseconds.
+//! Timestamp precision and conversion to nanoseconds.
 
 use model::Timestamp;
 
-/// The unit of the times in a body.
+/// The unit of the timestamps in a body.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Precision {
     /// Nanoseconds.
@@ -18,14 +18,14 @@ pub enum Precision {
     Minute,
     /// Hours.
     Hour,
-    /// By magnitude, each line for itself, as InfluxDB 3 does: below 5 × 10⁹ seconds, below 5 × 10¹² milliseconds, below
-    /// 5 × 10¹⁵ microseconds, else nanoseconds.
+    /// Inferred for each line from the magnitude, as in InfluxDB 3: seconds below 5 × 10⁹,
+    /// milliseconds below 5 × 10¹², microseconds below 5 × 10¹⁵, and nanoseconds otherwise.
     Auto,
 }
 
 impl Precision {
-    /// The precision that a request names; `None` if there is no such.
-    pub fn named(name: &str) -> Option<Precision> {
+    /// Parses the value of the `precision` parameter. Returns `None` if it is unknown.
+    pub fn from_name(name: &str) -> Option<Precision> {
         Some(match name {
             "n" | "ns" | "nanosecond" => Precision::Nanosecond,
             "u" | "us" | "microsecond" => Precision::Microsecond,
@@ -38,11 +38,11 @@ impl Precision {
         })
     }
 
-    /// The instant that `written` means; `None` where nanoseconds cannot say it.
+    /// Converts `raw` to a nanosecond timestamp. Returns `None` on overflow.
     ///
-    /// The very last nanosecond is refused too: ranges of time are half open everywhere, and no range could hold it.
+    /// `i64::MAX` is rejected too, because all time ranges are half-open and none could contain it.
     #[inline]
-    pub(super) fn instant(self, written: i64) -> Option<Timestamp> {
+    pub(super) fn to_timestamp(self, raw: i64) -> Option<Timestamp> {
         let unit = match self {
             Precision::Nanosecond => 1,
             Precision::Microsecond => 1_000,
@@ -50,14 +50,14 @@ impl Precision {
             Precision::Second => 1_000_000_000,
             Precision::Minute => 60_000_000_000,
             Precision::Hour => 3_600_000_000_000,
-            Precision::Auto => match written.unsigned_abs() {
+            Precision::Auto => match raw.unsigned_abs() {
                 0..5_000_000_000 => 1_000_000_000,
                 5_000_000_000..5_000_000_000_000 => 1_000_000,
                 5_000_000_000_000..5_000_000_000_000_000 => 1_000,
                 _ => 1,
             },
         };
-        written.checked_mul(unit).filter(|&ns| ns != i64::MAX).map(Timestamp)
+        raw.checked_mul(unit).filter(|&ns| ns != i64::MAX).map(Timestamp)
     }
 }
 
@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_spelling_of_the_interface_is_known() {
+    fn all_documented_names_are_parsed() {
         for (names, precision) in [
             (&["n", "ns", "nanosecond"][..], Precision::Nanosecond),
             (&["u", "us", "microsecond"], Precision::Microsecond),
@@ -77,16 +77,16 @@ mod tests {
             (&["auto"], Precision::Auto),
         ] {
             for name in names {
-                assert_eq!(Precision::named(name), Some(precision), "{name}");
+                assert_eq!(Precision::from_name(name), Some(precision), "{name}");
             }
         }
         for name in ["", "NS", "nanoseconds", "d", "sec"] {
-            assert_eq!(Precision::named(name), None, "{name}");
+            assert_eq!(Precision::from_name(name), None, "{name}");
         }
     }
 
     #[test]
-    fn times_scale_to_nanoseconds_or_are_refused() {
+    fn timestamps_scale_to_nanoseconds_or_are_rejected() {
         let cases = [
             (Precision::Nanosecond, 7, Some(7)),
             (Precision::Nanosecond, i64::MIN, Some(i64::MIN)),
@@ -101,15 +101,15 @@ mod tests {
             (Precision::Hour, -1, Some(-3_600_000_000_000)),
             (Precision::Hour, i64::MAX, None),
         ];
-        for (precision, written, ns) in cases {
-            assert_eq!(precision.instant(written).map(|t| t.0), ns, "{precision:?} {written}");
+        for (precision, raw, ns) in cases {
+            assert_eq!(precision.to_timestamp(raw).map(|t| t.0), ns, "{precision:?} {raw}");
         }
     }
 
     #[test]
-    fn auto_goes_by_magnitude() {
+    fn auto_infers_unit_from_magnitude() {
         let second = 1_700_000_000_000_000_000;
-        for (written, ns) in [
+        for (raw, ns) in [
             (0, 0),
             (1_700_000_000, second),
             (1_700_000_000_000, second),
@@ -124,7 +124,7 @@ mod tests {
             (5_000_000_000_000_000, 5_000_000_000_000_000),
             (i64::MIN, i64::MIN),
         ] {
-            assert_eq!(Precision::Auto.instant(written).map(|t| t.0), Some(ns), "{written}");
+            assert_eq!(Precision::Auto.to_timestamp(raw).map(|t| t.0), Some(ns), "{raw}");
         }
     }
 }

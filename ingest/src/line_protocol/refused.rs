@@ -1,72 +1,73 @@
-//! Lines that are not taken, and why.
+//! Errors for individual lines.
 
-use model::schema::{MAX_NAME_BYTES, SchemaError, check_name};
+use model::schema::{MAX_NAME_BYTES, SchemaError};
 
-/// Bytes of a refused line that are told.
+/// Maximum number of bytes of a rejected line that are reported.
 pub const MAX_ORIGINAL_LINE_BYTES: usize = 1_024;
 
-/// A line that was not taken.
+/// A line that was rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RefusedLine {
-    /// Its number, from 1; newlines inside strings count.
+pub struct RejectedLine {
+    /// The 1-based line number. Newlines inside strings are counted.
     pub line_number: usize,
-    /// Its text, at most [`MAX_ORIGINAL_LINE_BYTES`] bytes of it; what is not UTF-8 is replaced.
+    /// The text of the line, truncated to [`MAX_ORIGINAL_LINE_BYTES`] bytes, with invalid UTF-8
+    /// replaced.
     pub original_line: String,
-    /// Why, in one sentence.
+    /// A one-sentence description of the error.
     pub reason: String,
-    /// What kind of reason.
-    pub kind: RefusedKind,
+    /// The error category.
+    pub kind: RejectionKind,
 }
 
-/// Why a line was not taken, as far as answers differ.
+/// The category of a line error. It selects the wording of the error response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RefusedKind {
-    /// It is not line protocol.
+pub enum RejectionKind {
+    /// The line is not valid line protocol.
     Parse,
-    /// A column is of another kind or type.
+    /// A column already exists with a different kind or type.
     TypeConflict,
     /// A limit was exceeded.
     Limit,
-    /// It is older than what the database keeps.
+    /// The point is older than the retention cutoff.
     Retention,
 }
 
-/// Why a line cannot be taken.
-pub(super) struct Refusal {
-    pub(super) kind: RefusedKind,
+/// The reason why a line is rejected.
+pub(super) struct LineError {
+    pub(super) kind: RejectionKind,
     pub(super) reason: String,
-    /// Whether a newer schema may take the line.
-    pub(super) is_of_schema: bool,
+    /// Whether a newer schema might accept the line.
+    pub(super) depends_on_schema: bool,
 }
 
-impl Refusal {
-    pub(super) fn limit(reason: String) -> Refusal {
-        Refusal { kind: RefusedKind::Limit, reason, is_of_schema: false }
+impl LineError {
+    pub(super) fn limit(reason: String) -> LineError {
+        LineError { kind: RejectionKind::Limit, reason, depends_on_schema: false }
     }
 
-    pub(super) fn parse(reason: String) -> Refusal {
-        Refusal { kind: RefusedKind::Parse, reason, is_of_schema: false }
+    pub(super) fn parse(reason: String) -> LineError {
+        LineError { kind: RejectionKind::Parse, reason, depends_on_schema: false }
     }
 }
 
-impl From<SchemaError> for Refusal {
-    fn from(error: SchemaError) -> Refusal {
+impl From<SchemaError> for LineError {
+    fn from(error: SchemaError) -> LineError {
         let kind = match error {
-            SchemaError::Conflict { .. } => RefusedKind::TypeConflict,
+            SchemaError::Conflict { .. } => RejectionKind::TypeConflict,
             SchemaError::TooManyColumns { .. }
             | SchemaError::TooManyTables { .. }
             | SchemaError::TooManyDatabases { .. }
-            | SchemaError::TooManyNames { .. } => RefusedKind::Limit,
-            SchemaError::BadName { .. } => RefusedKind::Parse,
+            | SchemaError::SchemaTooLarge { .. } => RejectionKind::Limit,
+            SchemaError::InvalidName { .. } => RejectionKind::Parse,
         };
-        Refusal { kind, reason: error.to_string(), is_of_schema: kind != RefusedKind::Parse }
+        LineError { kind, reason: error.to_string(), depends_on_schema: kind != RejectionKind::Parse }
     }
 }
 
-/// Refuses a name that no table or column may have.
-pub(super) fn checked_name(what: &str, name: &str) -> Result<(), Refusal> {
-    check_name(what, name).map_err(|error| {
-        let kind = if name.len() > MAX_NAME_BYTES { RefusedKind::Limit } else { RefusedKind::Parse };
-        Refusal { kind, reason: error.to_string(), is_of_schema: false }
+/// Validates a table or column name.
+pub(super) fn validate_name(object_kind: &str, name: &str) -> Result<(), LineError> {
+    model::schema::validate_name(object_kind, name).map_err(|error| {
+        let kind = if name.len() > MAX_NAME_BYTES { RejectionKind::Limit } else { RejectionKind::Parse };
+        LineError { kind, reason: error.to_string(), depends_on_schema: false }
     })
 }

@@ -1,58 +1,69 @@
-//! From a line taken apart to a row of its table: time, columns, series, values.
+//! Converts a parsed line into a table row: resolves its timestamp, columns and series, and appends
+//! its values.
 //!
-//! Nothing is stored or wanted of a line before all of it has been found good.
+//! A line adds no row and leaves no schema change behind unless all of it is valid.
 
 use model::batch::MAX_ROWS;
 use model::point::write_key_component;
 use model::schema::{MAX_SCHEMA_BYTES, SchemaError, TIME_COLUMN};
-use model::{ColumnKind, ColumnType, Timestamp, routing_hash, secret_hash};
+use model::{ColumnKind, ColumnType, Timestamp, keyed_hash, routing_hash};
 
 use super::columns::Cell;
 use super::general::Value;
-use super::refused::{Refusal, RefusedKind, checked_name};
-use super::tables::Table;
-use super::{CELL_BYTES, CELLS_AT_ONCE, MAX_SERIES_KEY_BYTES, ParseOptions, Parser};
+use super::refused::{LineError, RejectionKind, validate_name};
+use super::tables::CachedTable;
+use super::{CELL_BYTES, CELL_RESERVATION_STEP, MAX_SERIES_KEY_BYTES, ParseOptions, Parser};
 use crate::error::Error;
 
-/// What became of a line whose columns were looked up.
-enum Bound {
-    /// The table has them all.
+/// The result of resolving the columns of a line against the schema.
+enum Binding {
+    /// All columns exist in the table with this index.
     Ready(usize),
-    /// Some are wanted.
-    Waiting,
+    /// Some columns must be created first.
+    NeedsSchemaChange,
 }
 
-/// The table of the line at hand: its number among those that the schema has, and among those that lack columns.
+/// The table of the current line, as indexes into the table cache and into the pending schema
+/// changes.
 struct LineTable {
-    known: Option<usize>,
-    wanted: Option<usize>,
+    existing_table: Option<usize>,
+    pending: Option<usize>,
 }
 
 impl Parser {
-    /// Takes one line without blanks around it; `column` bytes of the physical line stand before it.
-    pub(super) fn take(&mut self, line: &str, column: usize, line_number: usize, options: &ParseOptions<'_>) -> Result<(), Refusal> {
-        self.line.read(line).map_err(|f| Refusal::parse(format!("{} at column {}", f.reason, column + f.at + 1)))?;
+    /// Parses one trimmed line and appends its row. `column` is the number of leading bytes that
+    /// were trimmed, for error positions.
+    pub(super) fn parse_and_append(
+        &mut self,
+        line: &str,
+        column: usize,
+        line_number: usize,
+        options: &ParseOptions<'_>,
+    ) -> Result<(), LineError> {
+        self.line.parse(line).map_err(|f| LineError::parse(format!("{} at column {}", f.reason, column + f.offset + 1)))?;
         self.check_key(line)?;
         let time = match self.line.time {
-            None => self.time_of_arrival(line_number, options),
-            Some(written) => options
+            None => self.generate_timestamp(line_number, options),
+            Some(raw) => options
                 .precision
-                .instant(written)
-                .ok_or_else(|| Refusal::parse(format!("time {written} is out of range of nanoseconds in 64 bits")))?,
+                .to_timestamp(raw)
+                .ok_or_else(|| LineError::parse(format!("time {raw} is out of range of nanoseconds in 64 bits")))?,
         };
         if let Some(cutoff) = options.cutoff.filter(|cutoff| time < *cutoff) {
             if self.line.time.is_none() {
-                self.refusal.get_or_insert(Error::ClockBehind);
+                self.body_error.get_or_insert(Error::ClockBehind);
             }
-            let reason =
-                format!("point is older than the retention of its database, which has dropped all before {} (ns since 1970)", cutoff.0);
-            return Err(Refusal { kind: RefusedKind::Retention, reason, is_of_schema: true });
+            let reason = format!(
+                "point is outside the retention period of its database: data before {} (ns since the Unix epoch) has expired",
+                cutoff.0
+            );
+            return Err(LineError { kind: RejectionKind::Retention, reason, depends_on_schema: true });
         }
         match self.bind(line, options)? {
-            Bound::Waiting => Ok(()),
-            Bound::Ready(table) => {
-                let series = self.series_of(line, table);
-                if self.take_cells(series, table, options) {
+            Binding::NeedsSchemaChange => Ok(()),
+            Binding::Ready(table) => {
+                let series = self.resolve_series(line, table);
+                if self.charge_row(series, table, options) {
                     self.append(line, series, table, time, options);
                 }
                 Ok(())
@@ -60,47 +71,52 @@ impl Parser {
         }
     }
 
-    /// Looks up the columns of the line just read; wants those that the table lacks. Of a field that stands twice only the later
-    /// value's type counts: the others are left out where types do not fit, and would be replaced where they do.
-    fn bind(&mut self, line: &str, options: &ParseOptions<'_>) -> Result<Bound, Refusal> {
+    /// Resolves the columns of the current line and records the missing ones as schema changes.
+    ///
+    /// If a field appears twice, only the type of the last value matters. Earlier values are
+    /// removed on a type conflict and are overwritten otherwise.
+    fn bind(&mut self, line: &str, options: &ParseOptions<'_>) -> Result<Binding, LineError> {
         match self.bind_all(line, options) {
-            Err(refusal) if refusal.kind == RefusedKind::TypeConflict && self.line.leave_out_replaced(line) => self.bind_all(line, options),
-            bound => bound,
+            Err(error) if error.kind == RejectionKind::TypeConflict && self.line.remove_overridden_fields(line) => {
+                self.bind_all(line, options)
+            }
+            binding => binding,
         }
     }
 
-    fn bind_all(&mut self, line: &str, options: &ParseOptions<'_>) -> Result<Bound, Refusal> {
-        self.serial += 1;
-        self.bound.clear();
+    fn bind_all(&mut self, line: &str, options: &ParseOptions<'_>) -> Result<Binding, LineError> {
+        self.line_serial += 1;
+        self.bound_fields.clear();
         self.tags.clear();
         let name = self.line.text(line, self.line.table);
-        let mut table = LineTable { known: self.tables.find(name), wanted: self.wanted.find(name) };
-        let wanted_before = table.wanted.map_or(0, |w| self.wanted.get(w).len());
-        let mut waiting = false;
-        for place in 0..self.line.tags.len() + self.line.fields.len() {
-            match self.bind_column(line, place, &mut table, options) {
-                Ok(known) => waiting |= !known,
-                Err(refusal) => {
-                    if let Some(wanted) = table.wanted {
-                        self.wanted.take_back(wanted, wanted_before);
+        let mut table = LineTable { existing_table: self.tables.find(name), pending: self.schema_changes.find(name) };
+        let pending_before = table.pending.map_or(0, |w| self.schema_changes.get(w).len());
+        let mut needs_schema_change = false;
+        for index in 0..self.line.tags.len() + self.line.fields.len() {
+            match self.bind_column(line, index, &mut table, options) {
+                Ok(exists) => needs_schema_change |= !exists,
+                Err(error) => {
+                    if let Some(pending) = table.pending {
+                        self.schema_changes.roll_back(pending, pending_before);
                     }
-                    return Err(refusal);
+                    return Err(error);
                 }
             }
         }
-        match table.known {
-            Some(known) if !waiting => Ok(Bound::Ready(known)),
-            _ => Ok(Bound::Waiting),
+        match table.existing_table {
+            Some(existing_table) if !needs_schema_change => Ok(Binding::Ready(existing_table)),
+            _ => Ok(Binding::NeedsSchemaChange),
         }
     }
 
-    /// Looks up one column of the line: first the tags, then the fields. Whether the schema has it; if not, it is wanted.
-    fn bind_column(&mut self, line: &str, place: usize, table: &mut LineTable, options: &ParseOptions<'_>) -> Result<bool, Refusal> {
+    /// Resolves column `index` of the line, counting tags first and then fields. Returns whether
+    /// the schema has it. If not, it is recorded as a schema change.
+    fn bind_column(&mut self, line: &str, index: usize, table: &mut LineTable, options: &ParseOptions<'_>) -> Result<bool, LineError> {
         let tags = self.line.tags.len();
-        let (name, field) = match self.line.tags.get(place) {
+        let (name, field) = match self.line.tags.get(index) {
             Some(&(name, _)) => (name, None),
             None => {
-                let (name, value) = &self.line.fields[place - tags];
+                let (name, value) = &self.line.fields[index - tags];
                 (*name, Some(value.kind()))
             }
         };
@@ -109,129 +125,137 @@ impl Parser {
             table: self.line.text(line, self.line.table).into(),
             column: name.into(),
             existing: existing.to_owned(),
-            asked: field.map_or("tag", ColumnType::name).to_owned(),
+            requested: field.map_or("tag", ColumnType::name).to_owned(),
         };
-        let twice = || Refusal::parse(format!("tag '{name}' stands twice"));
-        if let Some(known) = table.known
-            && let known = self.tables.get(known)
-            && let Some(i) = known.column(name)
+        let duplicate_tag = || LineError::parse(format!("duplicate tag '{name}'"));
+        if let Some(existing_table) = table.existing_table
+            && let existing_table = self.tables.get(existing_table)
+            && let Some(i) = existing_table.column(name)
         {
-            let column = &mut known.columns[i];
+            let column = &mut existing_table.columns[i];
             match (column.kind, field) {
-                (ColumnKind::Tag { .. }, None) if column.named_by == self.serial => return Err(twice()),
-                (ColumnKind::Tag { position }, None) => self.tags.push((position, place as u32)),
-                (ColumnKind::Field(is), Some(asked)) if is == asked => self.bound.push((i as u32, (place - tags) as u32)),
+                (ColumnKind::Tag { .. }, None) if column.last_line == self.line_serial => return Err(duplicate_tag()),
+                (ColumnKind::Tag { position }, None) => self.tags.push((position, index as u32)),
+                (ColumnKind::Field(actual), Some(requested)) if actual == requested => {
+                    self.bound_fields.push((i as u32, (index - tags) as u32))
+                }
                 (kind, _) => return Err(conflict(kind.name()).into()),
             }
-            column.named_by = self.serial;
+            column.last_line = self.line_serial;
             return Ok(true);
         }
-        if let Some(wanted) = table.wanted
-            && let Some(column) = self.wanted.get(wanted).column(name)
+        if let Some(pending) = table.pending
+            && let Some(column) = self.schema_changes.get(pending).column(name)
         {
             if column.column.field != field {
                 return Err(conflict(column.column.field.map_or("tag", ColumnType::name)).into());
             }
-            if field.is_none() && column.named_by == self.serial {
-                return Err(twice());
+            if field.is_none() && column.last_line == self.line_serial {
+                return Err(duplicate_tag());
             }
-            column.named_by = self.serial;
+            column.last_line = self.line_serial;
             return Ok(false);
         }
-        // A copy: the line's text cannot be held while the tables change. New columns are rare.
+        // Copy the name, which cannot stay borrowed while the tables change. New columns are rare.
         let name = name.to_owned();
-        self.want(line, &name, field, table, options)?;
+        self.add_pending_column(line, &name, field, table, options)?;
         Ok(false)
     }
 
-    /// Wants a column that nobody knows yet, and its table where that is new too.
-    fn want(
+    /// Records a new column as a schema change, along with its table if that is new too.
+    fn add_pending_column(
         &mut self,
         line: &str,
         name: &str,
         field: Option<ColumnType>,
         table: &mut LineTable,
         options: &ParseOptions<'_>,
-    ) -> Result<(), Refusal> {
-        checked_name("column", name)?;
+    ) -> Result<(), LineError> {
+        validate_name("column", name)?;
         if name == TIME_COLUMN {
-            return Err(Refusal::parse("'time' is every table's time and cannot be a tag or field".to_owned()));
+            return Err(LineError::parse("'time' is reserved for the timestamp and cannot be a tag or field".to_owned()));
         }
-        if options.limits.full_schema {
-            return Err(SchemaError::TooManyNames { limit: MAX_SCHEMA_BYTES }.into());
+        if options.limits.is_schema_full {
+            return Err(SchemaError::SchemaTooLarge { limit: MAX_SCHEMA_BYTES }.into());
         }
         let table_name = self.line.text(line, self.line.table);
-        let wanted = match table.wanted {
-            Some(wanted) => wanted,
+        let pending = match table.pending {
+            Some(pending) => pending,
             None => {
-                if table.known.is_none() {
-                    checked_name("table", table_name)?;
+                if table.existing_table.is_none() {
+                    validate_name("table", table_name)?;
                     let limit = options.limits.tables_per_database;
-                    if self.tables.in_schema() + self.wanted.new_tables() >= limit {
+                    if self.tables.schema_table_count() + self.schema_changes.new_tables() >= limit {
                         let database = options.schema.map_or_else(|| "".into(), |s| s.name.clone());
                         return Err(SchemaError::TooManyTables { database, limit }.into());
                     }
                 }
-                *table.wanted.insert(self.wanted.add(table_name, table.known.is_none()))
+                *table.pending.insert(self.schema_changes.add(table_name, table.existing_table.is_none()))
             }
         };
         let limit = options.limits.columns_per_table;
-        let existing = table.known.map_or(0, |k| self.tables.get(k).columns.len());
-        if existing + self.wanted.get(wanted).len() >= limit {
+        let existing = table.existing_table.map_or(0, |k| self.tables.get(k).columns.len());
+        if existing + self.schema_changes.get(pending).len() >= limit {
             return Err(SchemaError::TooManyColumns { table: table_name.into(), limit }.into());
         }
-        self.wanted.get(wanted).add(name, field, self.serial);
+        self.schema_changes.get(pending).add(name, field, self.line_serial);
         Ok(())
     }
 
-    /// Takes the row's share of what the body's batches may hold: a column stands in every row of its batch, so few bytes
-    /// of text with many different fields could otherwise fill any memory. Begins new batches where the table's has become too
-    /// sparse. `false`: see [`take_room`](Parser::take_room).
-    fn take_cells(&mut self, series: usize, table: usize, options: &ParseOptions<'_>) -> bool {
-        let part = self.part_of(series, table, options);
+    /// Charges the row to the cell budget of the body, and starts new batches if the table's batch
+    /// has become too sparse.
+    ///
+    /// Every column occupies a cell in every row of its batch, so a small body with many distinct
+    /// fields could otherwise exhaust memory. The return value is that of
+    /// [`consume_cells`](Parser::consume_cells).
+    fn charge_row(&mut self, series: usize, table: usize, options: &ParseOptions<'_>) -> bool {
+        let buffer = self.buffer_of(series, table, options);
         let table = self.tables.get(table);
-        let fresh = self.bound.iter().filter(|(column, _)| part.is_none_or(|p| !table.parts[p].has(*column as usize))).count();
-        let values = self.bound.len();
-        let cells = table.cells_of_row(part, fresh, values).unwrap_or_else(|| {
-            self.start_over();
+        let new_columns =
+            self.bound_fields.iter().filter(|(column, _)| buffer.is_none_or(|p| !table.buffers[p].has_column(*column as usize))).count();
+        let values = self.bound_fields.len();
+        let cells = table.cells_for_row(buffer, new_columns, values).unwrap_or_else(|| {
+            self.start_new_batches();
             values
         });
-        self.take_room(cells, options)
+        self.consume_cells(cells, options)
     }
 
-    /// Takes room for so many values. `false`: there is none, and the body is refused.
-    pub(super) fn take_room(&mut self, cells: usize, options: &ParseOptions<'_>) -> bool {
-        if cells > self.cells {
-            self.ask_for_cells(cells - self.cells, options);
+    /// Takes `cells` from the budget. Returns `false` if it is exhausted, which fails the whole
+    /// body.
+    pub(super) fn consume_cells(&mut self, cells: usize, options: &ParseOptions<'_>) -> bool {
+        if cells > self.available_cells {
+            self.reserve_cells(cells - self.available_cells, options);
         }
-        match self.cells.checked_sub(cells) {
-            Some(left) => self.cells = left,
+        match self.available_cells.checked_sub(cells) {
+            Some(remaining) => self.available_cells = remaining,
             None => {
-                // As a whole: a client that is told of lines throws them away, one that is told of its body sends less at a time.
-                self.refusal.get_or_insert(Error::TooSparse);
+                // Fail the whole body: clients drop individually rejected lines, but they resend an
+                // oversized body in smaller batches.
+                self.body_error.get_or_insert(Error::TooSparse);
             }
         }
-        self.refusal.is_none()
+        self.body_error.is_none()
     }
 
-    /// Asks for room for `lacking` more values, or some more than that.
+    /// Tries to reserve at least `shortfall` more cells from admission control.
     #[cold]
-    fn ask_for_cells(&mut self, lacking: usize, options: &ParseOptions<'_>) {
-        let more = lacking.max(CELLS_AT_ONCE).min(self.cells_to_ask_for);
-        let held = options.admitted.map_or(Ok(()), |admitted| admitted.hold_more((more * CELL_BYTES) as u64));
-        match held {
+    fn reserve_cells(&mut self, shortfall: usize, options: &ParseOptions<'_>) {
+        let additional = shortfall.max(CELL_RESERVATION_STEP).min(self.reservable_cells);
+        let reserved = options.permit.map_or(Ok(()), |permit| permit.reserve_more((additional * CELL_BYTES) as u64));
+        match reserved {
             Ok(()) => {
-                self.cells += more;
-                self.cells_to_ask_for -= more;
+                self.available_cells += additional;
+                self.reservable_cells -= additional;
             }
-            Err(refusal) => self.refusal = Some(refusal),
+            Err(error) => self.body_error = Some(error),
         }
     }
 
-    /// Refuses a line whose series key is too long, whatever its table has: each tag takes three bytes more than its value, and
-    /// each NUL in it a second one.
-    fn check_key(&self, line: &str) -> Result<(), Refusal> {
-        // A tag takes four bytes of text at least.
+    /// Rejects a line whose series key is too long, independently of the table schema. Each tag
+    /// takes the length of its value plus three bytes, and one more byte per NUL.
+    fn check_key(&self, line: &str) -> Result<(), LineError> {
+        // A tag takes at least four bytes of text, so a key is at most twice as long as its text.
         if self.line.series_len <= MAX_SERIES_KEY_BYTES / 2 {
             return Ok(());
         }
@@ -239,25 +263,25 @@ impl Parser {
         let bytes: usize = values.map(|value| value.len() + memchr::memchr_iter(0, value).count() + 3).sum();
         match bytes <= MAX_SERIES_KEY_BYTES {
             true => Ok(()),
-            false => Err(Refusal::limit(format!(
+            false => Err(LineError::limit(format!(
                 "series key of {bytes} bytes is longer than {MAX_SERIES_KEY_BYTES} bytes (limit max_series_key_bytes, fixed)"
             ))),
         }
     }
 
-    /// The series of the line just bound.
-    fn series_of(&mut self, line: &str, table: usize) -> usize {
+    /// Returns the series of the current line, adding it to the cache if necessary.
+    fn resolve_series(&mut self, line: &str, table: usize) -> usize {
         let series_text = &line.as_bytes()[..=self.line.series_len];
-        let text_hash = secret_hash(series_text);
+        let text_hash = keyed_hash(series_text);
         if let Some(series) = self.series.find(series_text, text_hash) {
             return series;
         }
         self.key.clear();
         self.tags.sort_unstable();
         let mut position = 0;
-        for &(tag, place) in &self.tags {
+        for &(tag, index) in &self.tags {
             self.key.resize(self.key.len() + usize::from(tag - position), 0);
-            let (_, value) = self.line.tags[place as usize];
+            let (_, value) = self.line.tags[index as usize];
             write_key_component(&mut self.key, self.line.text(line, value).as_bytes());
             position = tag + 1;
         }
@@ -265,81 +289,83 @@ impl Parser {
         self.series.add(series_text, text_hash, table, &self.key, hash)
     }
 
-    /// Appends the line just bound to its table's rows.
+    /// Appends the current line to the rows of its table.
     fn append(&mut self, line: &str, series: usize, table: usize, time: Timestamp, options: &ParseOptions<'_>) {
-        let (part, number) = self.place_of(series, table, options);
-        let Table { parts, columns, .. } = self.tables.get(table);
-        let part = &mut parts[part];
-        for &(column, place) in &self.bound {
-            let (_, value) = self.line.fields[place as usize];
+        let (buffer, series_index) = self.series_slot(series, table, options);
+        let CachedTable { buffers: parts, columns, .. } = self.tables.get(table);
+        let buffer = &mut parts[buffer];
+        for &(column, index) in &self.bound_fields {
+            let (_, value) = self.line.fields[index as usize];
             let cell = match value {
                 Value::F64(v) => Cell::Bits(v.to_bits()),
                 Value::I64(v) => Cell::Bits(v.cast_unsigned()),
                 Value::U64(v) => Cell::Bits(v),
                 Value::Bool(v) => Cell::Bits(u64::from(v)),
-                Value::Str(piece) => Cell::Str(self.line.text(line, piece)),
+                Value::Str(span) => Cell::Str(self.line.text(line, span)),
             };
-            let place = part.place(columns, column as usize);
-            part.builder.put(place, cell);
+            let slot = buffer.slot(columns, column as usize);
+            buffer.builder.put(slot, cell);
         }
-        part.builder.end_row(number, time.0, self.bound.len());
-        self.owner_of_row = Some(part.owner);
+        buffer.builder.end_row(series_index, time.0, self.bound_fields.len());
+        self.last_shard_index = Some(buffer.shard_index);
     }
 
-    /// The part of its table's rows that a series belongs to, if it has begun.
+    /// Returns the shard buffer of `table` that `series` belongs to, if it has been started.
     #[inline]
-    fn part_of(&mut self, series: usize, table: usize, options: &ParseOptions<'_>) -> Option<usize> {
-        match self.series.place(series, self.body) {
-            Some((part, _)) => Some(part),
-            None => self.tables.get(table).part_of(options.owner(self.series.routing_hash(series))),
+    fn buffer_of(&mut self, series: usize, table: usize, options: &ParseOptions<'_>) -> Option<usize> {
+        match self.series.slot(series, self.batch_epoch) {
+            Some((buffer, _)) => Some(buffer),
+            None => self.tables.get(table).buffer_of(options.shard_index(self.series.routing_hash(series))),
         }
     }
 
-    /// A series' part of its table's rows and its number there; begins the part where this is its first row.
+    /// Returns the shard buffer of a series and its index in that batch. Starts the buffer if this
+    /// is its first row.
     #[inline]
-    pub(super) fn place_of(&mut self, series: usize, table: usize, options: &ParseOptions<'_>) -> (usize, u32) {
-        if let Some(place) = self.series.place(series, self.body)
-            && self.tables.get(table).parts[place.0].builder.rows() < MAX_ROWS
+    pub(super) fn series_slot(&mut self, series: usize, table: usize, options: &ParseOptions<'_>) -> (usize, u32) {
+        if let Some(slot) = self.series.slot(series, self.batch_epoch)
+            && self.tables.get(table).buffers[slot.0].builder.rows() < MAX_ROWS
         {
-            return place;
+            return slot;
         }
-        self.new_place(series, table, options)
+        self.add_series(series, table, options)
     }
 
-    fn new_place(&mut self, series: usize, table: usize, options: &ParseOptions<'_>) -> (usize, u32) {
-        let owner = options.owner(self.series.routing_hash(series));
-        let full = |table: &Table| table.part_of(owner).is_some_and(|part| table.parts[part].builder.rows() == MAX_ROWS);
-        if full(self.tables.get(table)) {
-            self.start_over();
+    fn add_series(&mut self, series: usize, table: usize, options: &ParseOptions<'_>) -> (usize, u32) {
+        let shard_index = options.shard_index(self.series.routing_hash(series));
+        let is_full =
+            |table: &CachedTable| table.buffer_of(shard_index).is_some_and(|buffer| table.buffers[buffer].builder.rows() == MAX_ROWS);
+        if is_full(self.tables.get(table)) {
+            self.start_new_batches();
         }
         let rows = self.tables.get(table);
-        let part = rows.part_of(owner).unwrap_or_else(|| {
-            let (part, first) = rows.begin_part(owner);
+        let buffer = rows.buffer_of(shard_index).unwrap_or_else(|| {
+            let (buffer, first) = rows.start_buffer(shard_index);
             if first {
-                self.touched.push(table as u32);
+                self.touched_tables.push(table as u32);
             }
-            part
+            buffer
         });
-        self.new_place_in(part, series, table, options)
+        self.add_series_to(buffer, series, table, options)
     }
 
-    /// The same where the part is known, and has room for a row.
+    /// Adds a series to a shard buffer that is already started and has capacity for another row.
     #[inline]
-    pub(super) fn new_place_in(&mut self, part: usize, series: usize, table: usize, options: &ParseOptions<'_>) -> (usize, u32) {
+    pub(super) fn add_series_to(&mut self, buffer: usize, series: usize, table: usize, options: &ParseOptions<'_>) -> (usize, u32) {
         let key = self.series.key(series);
-        let place = (part, self.tables.get(table).parts[part].builder.push_series(key));
-        // Tags that a line leaves out have no letter in its text but a byte each in its key.
+        let slot = (buffer, self.tables.get(table).buffers[buffer].builder.push_series(key));
+        // Omitted tags take no space in the text but one byte each in the key.
         let cells = key.len() / CELL_BYTES;
-        self.series.set_place(series, self.body, place);
-        self.take_room(cells, options);
-        place
+        self.series.set_slot(series, self.batch_epoch, slot);
+        self.consume_cells(cells, options);
+        slot
     }
 
-    /// Ends all batches in the middle of a body; series get new numbers in the next.
+    /// Finishes all batches in the middle of a body. Series get new indexes in the next batches.
     #[cold]
-    fn start_over(&mut self) {
-        self.end_batches();
-        self.body += 1;
+    fn start_new_batches(&mut self) {
+        self.finish_batches();
+        self.batch_epoch += 1;
     }
 }
 

@@ -1,89 +1,93 @@
-//! Series that lines have named: raw `table,tag=value…` text of a line to its key, hash and table.
+//! Series cache: maps the raw `table,tag=value…` text of a line to its series key, routing hash and
+//! table.
 //!
-//! A series that is known costs one hash and one comparison; its tags are not looked at. The same tags in another order
-//! or with other escapes are another text but the same series. Numbers within a batch are kept here too, stamped with the
-//! body they belong to.
+//! A hit costs one hash and one comparison, and the tags are not parsed. The same tags in a
+//! different order or with different escapes are a separate text that maps to the same series. The
+//! cache also stores the index of each series in its current batch, stamped with the batch epoch.
 //!
-//! During a body nothing is forgotten, for a key must not stand twice in a batch; between bodies the bounds hold.
+//! Nothing is evicted while a body is parsed, because a key must not appear twice in a batch. The
+//! size limits are enforced between bodies.
 
 use hashbrown::HashTable;
-use model::{secret_hash, touch};
+use model::{keyed_hash, prefetch};
 
-/// Texts kept between bodies.
+/// Maximum number of series texts retained between bodies.
 const MAX_TEXTS: usize = 64 * 1024;
-/// Bytes of texts and keys kept between bodies.
+/// Maximum total size in bytes of the texts and keys retained between bodies.
 const MAX_BYTES: usize = 16 << 20;
 
-/// One series.
-struct Entry {
-    /// Where its key is in `bytes`.
+/// A cached series.
+struct SeriesEntry {
+    /// Offset of the key in `bytes`.
     key_start: u32,
     key_len: u32,
     table: u32,
-    /// Its part of the table's rows in body `body`, and its number there.
-    part: u32,
-    number: u32,
-    body: u64,
+    /// The shard buffer of the series and its index in that batch. Both are valid only for
+    /// `batch_epoch`.
+    buffer: u32,
+    series_index: u32,
+    batch_epoch: u64,
     routing_hash: u64,
     key_hash: u64,
 }
 
-/// One raw text: where it starts, and its series.
+/// A raw series text: its hash, its offset in `bytes` and its series.
 #[derive(Clone, Copy)]
-struct Text {
+struct TextEntry {
     hash: u64,
     start: u32,
     series: u32,
 }
 
-/// The series text of a line that is looked up before its turn.
+/// An upcoming line whose series is looked up in advance.
 #[derive(Clone, Copy)]
-pub(super) struct Ahead {
-    /// Where the line starts in the body.
+pub(super) struct LookaheadLine {
+    /// Offset of the line in the body.
     pub(super) start: usize,
-    /// The space behind its series text.
+    /// Offset of the space that follows the series text.
     pub(super) series_end: usize,
-    /// Its series, or [`Ahead::UNKNOWN`], the table that this belongs to, and its routing hash.
+    /// The series, or [`LookaheadLine::UNKNOWN`], followed by its table and routing hash.
     pub(super) series: usize,
     pub(super) table: usize,
     pub(super) routing_hash: u64,
-    /// The secret hash of its series text.
+    /// Keyed hash of the series text.
     pub(super) hash: u64,
     text: u32,
 }
 
-impl Ahead {
-    /// No series that is known.
+impl LookaheadLine {
+    /// Marks a cache miss.
     pub(super) const UNKNOWN: usize = usize::MAX;
 
-    /// A line of which nothing is known yet.
-    pub(super) fn new(start: usize, series_end: usize) -> Ahead {
-        Ahead { start, series_end, series: Ahead::UNKNOWN, table: 0, routing_hash: 0, hash: 0, text: 0 }
+    /// Creates an entry that has not been looked up yet.
+    pub(super) fn new(start: usize, series_end: usize) -> LookaheadLine {
+        LookaheadLine { start, series_end, series: LookaheadLine::UNKNOWN, table: 0, routing_hash: 0, hash: 0, text: 0 }
     }
 }
 
-/// The series that a parser remembers.
+/// The series cache of one parser.
 #[derive(Default)]
-pub(super) struct Series {
-    entries: Vec<Entry>,
-    /// Each text, the space behind it, and its key where that is new.
+pub(super) struct SeriesCache {
+    entries: Vec<SeriesEntry>,
+    /// Arena that holds each text with its trailing space, followed by its key if the series was
+    /// new.
     bytes: Vec<u8>,
-    by_text: HashTable<Text>,
+    by_text: HashTable<TextEntry>,
     by_key: HashTable<u32>,
 }
 
-impl Series {
-    /// Forgets everything.
+impl SeriesCache {
+    /// Empties the cache and frees its memory.
     pub(super) fn clear(&mut self) {
-        *self = Series::default();
+        *self = SeriesCache::default();
     }
 
-    /// Keeps the bounds; called between bodies.
-    pub(super) fn bound(&mut self) {
+    /// Enforces the size limits. Called between bodies.
+    pub(super) fn enforce_limits(&mut self) {
         if self.by_text.len() > 2 * MAX_TEXTS || self.bytes.len() > 2 * MAX_BYTES {
             self.clear();
         } else if self.by_text.len() > MAX_TEXTS || self.bytes.len() > MAX_BYTES {
-            // A fleet that is larger fills the same memory again at once.
+            // Keep the allocations, because a fleet larger than the cache refills them immediately.
             self.entries.clear();
             self.bytes.clear();
             self.by_text.clear();
@@ -91,95 +95,108 @@ impl Series {
         }
     }
 
-    /// The entry of the raw text that ends with the last byte but one of `text`; the last is the space behind it. `hash` is its secret one.
+    /// Looks up a series by its raw text, including the trailing space. `hash` is the keyed hash of
+    /// `text`.
     ///
-    /// With its space no text is the start of another, for that space is unescaped: so lengths need not be compared.
+    /// The trailing space is unescaped, so no text is a prefix of another and lengths need not be
+    /// compared.
     #[inline]
     pub(super) fn find(&self, text: &[u8], hash: u64) -> Option<usize> {
         debug_assert_eq!(text.last(), Some(&b' '));
-        let found = self.by_text.find(hash, |t| t.hash == hash && self.bytes[t.start as usize..].starts_with(text))?;
-        Some(found.series as usize)
+        let hit = self.by_text.find(hash, |t| t.hash == hash && self.bytes[t.start as usize..].starts_with(text))?;
+        Some(hit.series as usize)
     }
 
-    /// The same for some lines of `body` together.
+    /// Looks up the series of several lines of `body` at once.
     ///
-    /// Thousands of series do not fit into a near cache. Each step is taken for all lines before the next one, so that a
-    /// processor waits for the memory of many at a time and not of one after the other.
-    pub(super) fn find_all(&self, body: &[u8], lines: &mut [Ahead]) {
+    /// Thousands of series do not fit in the L1 or L2 cache. Each step runs for all lines before
+    /// the next step starts, so that the CPU overlaps their cache misses.
+    pub(super) fn find_all(&self, body: &[u8], lines: &mut [LookaheadLine]) {
         for line in lines.iter_mut() {
-            line.hash = secret_hash(&body[line.start..=line.series_end]);
+            line.hash = keyed_hash(&body[line.start..=line.series_end]);
         }
         for line in lines.iter_mut() {
-            if let Some(found) = self.by_text.find(line.hash, |t| t.hash == line.hash) {
-                (line.text, line.series) = (found.start, found.series as usize);
+            if let Some(hit) = self.by_text.find(line.hash, |t| t.hash == line.hash) {
+                (line.text, line.series) = (hit.start, hit.series as usize);
             }
         }
-        for line in lines.iter_mut().filter(|line| line.series != Ahead::UNKNOWN) {
+        for line in lines.iter_mut().filter(|line| line.series != LookaheadLine::UNKNOWN) {
             line.table = self.table(line.series);
             line.routing_hash = self.routing_hash(line.series);
         }
-        let found = || lines.iter().filter(|line| line.series != Ahead::UNKNOWN);
-        touch(found().filter_map(|line| self.bytes[line.text as usize..].get(..line.series_end - line.start)));
-        touch(found().map(|line| self.key(line.series)));
-        for line in lines.iter_mut().filter(|line| line.series != Ahead::UNKNOWN) {
-            // Of two texts with one hash the second is not found here.
+        let hits = || lines.iter().filter(|line| line.series != LookaheadLine::UNKNOWN);
+        prefetch(hits().filter_map(|line| self.bytes[line.text as usize..].get(..line.series_end - line.start)));
+        prefetch(hits().map(|line| self.key(line.series)));
+        for line in lines.iter_mut().filter(|line| line.series != LookaheadLine::UNKNOWN) {
+            // On a hash collision the second text is treated as a miss.
             if !self.bytes[line.text as usize..].starts_with(&body[line.start..=line.series_end]) {
-                line.series = Ahead::UNKNOWN;
+                line.series = LookaheadLine::UNKNOWN;
             }
         }
     }
 
-    /// Remembers a raw text, with its space and its secret hash, that is not known yet; gives the entry that stands for its series.
+    /// Inserts a raw text that is not cached yet, including its trailing space. `hash` is its keyed
+    /// hash. Returns the index of its series.
     pub(super) fn add(&mut self, text: &[u8], hash: u64, table: usize, key: &[u8], routing_hash: u64) -> usize {
-        let key_hash = secret_hash(key);
-        let known = self.by_key.find(key_hash, |&i| {
+        let key_hash = keyed_hash(key);
+        let existing = self.by_key.find(key_hash, |&i| {
             let entry = &self.entries[i as usize];
             entry.key_hash == key_hash && entry.table == table as u32 && self.key(i as usize) == key
         });
-        let known = known.copied();
+        let existing = existing.copied();
         let start = self.bytes.len() as u32;
         self.bytes.extend_from_slice(text);
-        let series = known.unwrap_or_else(|| {
+        let series = existing.unwrap_or_else(|| {
             let series = self.entries.len() as u32;
             let (key_start, key_len, table) = (self.bytes.len() as u32, key.len() as u32, table as u32);
             self.bytes.extend_from_slice(key);
-            self.entries.push(Entry { key_start, key_len, table, part: 0, number: 0, body: 0, routing_hash, key_hash });
+            self.entries.push(SeriesEntry {
+                key_start,
+                key_len,
+                table,
+                buffer: 0,
+                series_index: 0,
+                batch_epoch: 0,
+                routing_hash,
+                key_hash,
+            });
             let entries = &self.entries;
             self.by_key.insert_unique(key_hash, series, |&i| entries[i as usize].key_hash);
             series
         });
-        assert!(u32::try_from(self.bytes.len()).is_ok(), "a body's texts and keys are bounded");
-        self.by_text.insert_unique(hash, Text { hash, start, series }, |t| t.hash);
+        assert!(u32::try_from(self.bytes.len()).is_ok(), "the texts and keys of one body fit in 4 GiB");
+        self.by_text.insert_unique(hash, TextEntry { hash, start, series }, |t| t.hash);
         series as usize
     }
 
-    /// The table of entry `i`.
+    /// Returns the table of series `i`.
     #[inline]
     pub(super) fn table(&self, i: usize) -> usize {
         self.entries[i].table as usize
     }
 
-    /// The routing hash of entry `i`.
+    /// Returns the routing hash of series `i`.
     #[inline]
     pub(super) fn routing_hash(&self, i: usize) -> u64 {
         self.entries[i].routing_hash
     }
 
-    /// The part of its table's rows of body `body` that entry `i` stands in and its number there, if it has them.
+    /// Returns the shard buffer of series `i` and its index in that batch, if they were assigned in
+    /// `batch_epoch`.
     #[inline]
-    pub(super) fn place(&self, i: usize, body: u64) -> Option<(usize, u32)> {
+    pub(super) fn slot(&self, i: usize, batch_epoch: u64) -> Option<(usize, u32)> {
         let entry = &self.entries[i];
-        (entry.body == body).then_some((entry.part as usize, entry.number))
+        (entry.batch_epoch == batch_epoch).then_some((entry.buffer as usize, entry.series_index))
     }
 
-    /// Gives entry `i` its place in body `body`.
+    /// Records the shard buffer and batch index of series `i` for `batch_epoch`.
     #[inline]
-    pub(super) fn set_place(&mut self, i: usize, body: u64, (part, number): (usize, u32)) {
+    pub(super) fn set_slot(&mut self, i: usize, batch_epoch: u64, (buffer, series_index): (usize, u32)) {
         let entry = &mut self.entries[i];
-        (entry.body, entry.part, entry.number) = (body, part as u32, number);
+        (entry.batch_epoch, entry.buffer, entry.series_index) = (batch_epoch, buffer as u32, series_index);
     }
 
-    /// The key of entry `i`, the first with it.
+    /// Returns the key of series `i`.
     #[inline]
     pub(super) fn key(&self, i: usize) -> &[u8] {
         let entry = &self.entries[i];
@@ -194,16 +211,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn texts_that_were_chosen_to_have_one_hash_have_many_here() {
-        let mut series = Series::default();
+    fn crafted_xxh3_collisions_do_not_collide() {
+        let mut series = SeriesCache::default();
         for n in 0..1_000_u32 {
-            // Two lower halves as in the public secret of xxh3 make the products 0, and the upper ones have the same sum.
+            // Setting two lower halves to xxh3's public secret makes the products zero, and the
+            // upper halves have a constant sum.
             let mut text = [b' '; 300];
             for (at, secret, upper) in [(0, [0xb8, 0xfe, 0x6c, 0x39], n), (64, [0x7c, 0x01, 0x81, 0x2c], n.wrapping_neg())] {
                 text[at..at + 4].copy_from_slice(&secret);
                 text[at + 4..at + 8].copy_from_slice(&upper.to_le_bytes());
             }
-            series.add(&text, secret_hash(&text), 0, &text, 0);
+            series.add(&text, keyed_hash(&text), 0, &text, 0);
         }
         let texts = series.by_text.iter().map(|text| (0, text.hash));
         let hashes: HashSet<_> = texts.chain(series.entries.iter().map(|entry| (1, entry.key_hash))).collect();

@@ -1,10 +1,13 @@
-//! The journey of one body: parse, agree on schema, route, propose, gather.
+//! The write path of one body: parse, update the schema, partition by shard, propose, and collect
+//! the results.
 //!
-//! Everything that can refuse a line comes before the first propose (docs/rules.md#8), so `accept_partial=false` is decided
-//! while nothing is stored. The answer is made of [`Applied`](cluster::Applied) values only: what has none is unknown, and
-//! unknown beats refused. A body is atomic per shard: nobody sees some of the rows that it brings to one, and no crash leaves some.
+//! Every check that can reject a line runs before the first proposal (docs/rules.md#8), so
+//! `accept_partial=false` is decided before anything is stored. Only an
+//! [`Applied`](cluster::Applied) counts as an acknowledgement. Without one the outcome is unknown,
+//! and an unknown outcome takes precedence over a rejection. A body is atomic per shard: neither a
+//! reader nor a crash can expose only some of its rows in that shard.
 //!
-//! Small bodies share the first try with others: `bundle.rs`.
+//! The first attempt for a small body is shared with other bodies. See `coalesce`.
 
 mod bundle;
 
@@ -15,195 +18,214 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use cluster::shard_map::ShardRange;
-use cluster::{Applied, Outcome, RetryWindow, ShardMap, WritePart};
+use cluster::{ApplyOutcome, ApplyResult, RetryWindow, ShardMap, ShardWrite};
 use model::schema::{DEFAULT_DATABASE, DEFAULT_ROUTING_TAG};
 use model::{DatabaseId, DatabaseSchema, ErrorKind, ShardId, Timestamp};
 use xxhash_rust::xxh3::Xxh3;
 
-use self::bundle::Bundled;
-pub(crate) use self::bundle::Bundles;
+use self::bundle::CoalescedOutcome;
+pub(crate) use self::bundle::WriteCoalescer;
 use crate::Ingest;
-use crate::admission::Admitted;
+use crate::admission::AdmissionPermit;
 use crate::error::Error;
-use crate::line_protocol::{LineLimits, ParseOptions, Parsed, Precision, RefusedLine};
+use crate::line_protocol::{LineLimits, ParseOptions, ParsedBody, Precision, RejectedLine};
 use crate::request::WriteRequest;
-use crate::route::{Rows, ShardPart, route};
+use crate::route::{RowFilter, ShardBatches, partition_by_shard};
 
-/// When a body arrived.
+/// The arrival time of a body.
 #[derive(Clone, Copy, Debug)]
 struct Arrival {
     at: Timestamp,
-    /// What the times of points that bring none are counted from, once that is known: they are given once, however often the body
-    /// is parsed.
-    counted_from: Option<Timestamp>,
+    /// The base timestamp for points without one, once allocated. It is reused when the body is
+    /// parsed again, so that the timestamps do not change.
+    base_timestamp: Option<Timestamp>,
 }
 
-/// What became of a body.
+/// The outcome of writing one body.
 #[derive(Debug)]
-pub struct Written {
-    /// When the body arrived: the time of points that bring none.
-    pub arrived: Timestamp,
-    /// Lines that hold a point or were meant to.
+pub struct WriteSummary {
+    /// Arrival time of the body, which is also the basis for points without a timestamp.
+    pub arrived_at: Timestamp,
+    /// Number of lines, excluding blank lines and comments.
     pub lines: u64,
-    /// Lines that were refused for what they say.
-    pub refused_lines: u64,
-    /// The first of them, in order.
-    pub refused: Vec<RefusedLine>,
-    /// Whether the good lines are stored, durable and visible; otherwise nothing is.
+    /// Number of lines rejected because of their content.
+    pub rejected_count: u64,
+    /// The first rejected lines, in order.
+    pub rejected: Vec<RejectedLine>,
+    /// Whether the valid lines are durable and visible. If `false`, nothing was stored.
     pub stored: bool,
 }
 
-/// Bodies larger than this are parsed beside the connections' threads.
+/// Bodies larger than this are parsed on the blocking thread pool.
 const LARGE_BODY_BYTES: usize = 4 << 20;
 
-/// How long a body waits that was parsed and has stored nothing. It may not have waited at all, and its connection have the next at hand:
-/// that would keep the thread from all other sockets. To yield is not enough: hyper wakes its own task, and a busy runtime seldom looks
-/// at sockets.
-const PAUSE: Duration = Duration::from_millis(1);
+/// Delay after a body that was parsed but stored nothing.
+///
+/// Such a request may never have awaited anything, and its connection may already have the next one
+/// buffered, which would starve the other sockets on this thread. Yielding is not enough: hyper
+/// wakes its own task, and a busy runtime rarely polls for I/O.
+const EMPTY_WRITE_DELAY: Duration = Duration::from_millis(1);
 
-/// Times that new columns are asked for: should others keep changing the same tables meanwhile, the request gives up.
-const AGREEMENTS: usize = 4;
+/// Maximum number of attempts to add columns. The request fails if concurrent changes to the same
+/// tables outlast them.
+const MAX_SCHEMA_UPDATE_ATTEMPTS: usize = 4;
 
-/// The number of no database: they begin with 1.
+/// Placeholder id for a database that does not exist. Real ids start at 1.
 const NO_DATABASE: DatabaseId = DatabaseId(0);
 
-/// Times that rows are routed: again by the map that made the one before stale.
-const ROUTES: usize = 4;
+/// Maximum number of routing attempts. Each retry uses the shard map that superseded the previous
+/// one.
+const MAX_ROUTING_ATTEMPTS: usize = 4;
 
-/// How long rows wait for the new map of a shard that is being split.
-const SPLIT_PATIENCE: Duration = Duration::from_secs(10);
+/// Maximum time to wait for the new shard map during a split.
+const SPLIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Ingest {
-    /// Stores the points of `body`. Returns when each is durable and visible, or refused, or when that cannot be said.
+    /// Writes the points of `body`. Returns once every line is either durable and visible or
+    /// rejected.
     ///
-    /// `key` is the request's `Idempotency-Key`: within a day, a repeat of the same body with the same key stores nothing again.
-    /// `admitted` is the body's share of what may be in flight: it grows with the values that the body becomes.
+    /// `key` is the request's `Idempotency-Key`. Repeating the same body with the same key within a
+    /// day stores nothing again. `permit` is the admission permit of the body and grows with the
+    /// parsed values.
+    ///
+    /// # Errors
+    ///
+    /// After an error of kind `Unavailable`, some or all of the points may have been stored, and
+    /// the client should retry. Rejected lines are not errors and are reported in the summary.
     pub async fn write(
         self: &Arc<Self>,
         request: &WriteRequest<'_>,
         body: Bytes,
         key: Option<&str>,
-        admitted: &mut Admitted,
-    ) -> Result<Written, Error> {
+        permit: &mut AdmissionPermit,
+    ) -> Result<WriteSummary, Error> {
         let started = Instant::now();
-        let arrived = (self.options.clock)();
-        let bundled = match self.may_be_bundled(&body, key) {
-            true => self.write_bundled(request, body.clone(), arrived, admitted).await?,
+        let arrived_at = (self.options.clock)();
+        let coalesced = match self.can_coalesce(&body, key) {
+            true => self.write_coalesced(request, body.clone(), arrived_at, permit).await?,
             false => None,
         };
-        let written = match bundled {
-            Some(Bundled { left: Ok(left), taken, .. }) if left.is_empty() => {
-                Written { arrived, lines: taken.rows.len() as u64, refused_lines: 0, refused: Vec::new(), stored: true }
+        let summary = match coalesced {
+            Some(CoalescedOutcome { stale: Ok(stale), accepted, .. }) if stale.is_empty() => {
+                WriteSummary { arrived_at, lines: accepted.rows.len() as u64, rejected_count: 0, rejected: Vec::new(), stored: true }
             }
-            // Boxed: every small write would hold its room.
-            bundled => {
-                let written = Box::pin(self.write_alone(request, &body, key, arrived, bundled, admitted)).await;
-                if !written.as_ref().is_ok_and(|written| written.stored) {
-                    tokio::time::sleep(PAUSE).await;
+            // Box this path to keep the future small for coalesced writes.
+            coalesced => {
+                let summary = Box::pin(self.write_direct(request, &body, key, arrived_at, coalesced, permit)).await;
+                if !summary.as_ref().is_ok_and(|summary| summary.stored) {
+                    tokio::time::sleep(EMPTY_WRITE_DELAY).await;
                 }
-                written?
+                summary?
             }
         };
-        self.metrics.observe(started.elapsed());
-        Ok(written)
+        self.metrics.observe_write_duration(started.elapsed());
+        Ok(summary)
     }
 
-    /// Stores the points of a body in parts of their own: all, or those that its bundle has left.
-    async fn write_alone(
+    /// Writes a body without coalescing: either all of its rows, or those that a coalesced attempt
+    /// did not store.
+    async fn write_direct(
         self: &Arc<Self>,
         request: &WriteRequest<'_>,
         body: &Bytes,
         key: Option<&str>,
-        arrived: Timestamp,
-        bundled: Option<Bundled>,
-        admitted: &mut Admitted,
-    ) -> Result<Written, Error> {
-        let mut arrival = Arrival { at: arrived, counted_from: bundled.as_ref().and_then(|bundled| bundled.taken.counted_from) };
-        let origin = key.map(|key| origin_of(request, key, body));
-        let known = self.cluster.catalog().database(&request.database).cloned();
-        let (mut rows, mut database) = match (bundled, known) {
-            // A dropped table may have been another body's: the metadata is not asked before this one's own parts say so.
-            (Some(Bundled { database, left, .. }), _) => (self.rows_left(&left?, &database).await?, database),
-            (None, Some(database)) => (Rows::All, database),
-            // Boxed: it is seldom asked for, and every write would hold its room.
-            (None, None) => match Box::pin(self.refused_before_it_is_there(request, body, &mut arrival, admitted)).await? {
-                Some(refused) => return Ok(refused),
-                None => (Rows::All, self.database(&request.database).await?),
+        arrived_at: Timestamp,
+        coalesced: Option<CoalescedOutcome>,
+        permit: &mut AdmissionPermit,
+    ) -> Result<WriteSummary, Error> {
+        let mut arrival =
+            Arrival { at: arrived_at, base_timestamp: coalesced.as_ref().and_then(|coalesced| coalesced.accepted.base_timestamp) };
+        let producer_id = key.map(|key| keyed_producer_id(request, key, body));
+        let cached = self.cluster.catalog().database(&request.database).cloned();
+        let (mut filter, mut database) = match (coalesced, cached) {
+            // The dropped table may belong to another body in the group. Refresh the metadata only
+            // if this body's own writes fail too.
+            (Some(CoalescedOutcome { database, stale, .. }), _) => (self.rows_to_retry(&stale?, &database).await?, database),
+            (None, Some(database)) => (RowFilter::All, database),
+            // Box this cold path to keep the write future small.
+            (None, None) => match Box::pin(self.validate_before_auto_create(request, body, &mut arrival, permit)).await? {
+                Some(rejected) => return Ok(rejected),
+                None => (RowFilter::All, self.get_or_create_database(&request.database).await?),
             },
         };
-        // The ranges that have stored a part under the request's key.
-        let mut keyed: Vec<ShardRange> = Vec::new();
-        for _ in 0..ROUTES {
+        // The ranges that have already stored a write under the request's idempotency key.
+        let mut keyed_ranges: Vec<ShardRange> = Vec::new();
+        for _ in 0..MAX_ROUTING_ATTEMPTS {
             let map = self.cluster.shard_map();
-            let known = database.id;
+            let previous_id = database.id;
             let parsed;
-            (parsed, database) = self.parse_agreed(request, database, &map, body, &mut arrival, admitted).await?;
-            if database.id != known {
-                // In another database of the same name devices have other places, and none of them has been stored.
-                rows = Rows::All;
+            (parsed, database) = self.parse_and_update_schema(request, database, &map, body, &mut arrival, permit).await?;
+            if database.id != previous_id {
+                // The database was re-created: devices hash differently, and none of the rows are
+                // stored in it.
+                filter = RowFilter::All;
             }
             let rows_parsed = parsed.rows;
-            let mut written = nothing_stored(arrival.at, &parsed);
-            if written.refused_lines > 0 && !request.accept_partial {
-                return match &rows {
-                    Rows::All => Ok(written),
-                    // Other shards have stored their parts already, so it cannot be said that nothing is stored.
-                    Rows::In { ranges, .. } => Err(Error::Moving { shard: ranges[0].shard }),
+            let mut summary = unstored_summary(arrival.at, &parsed);
+            if summary.rejected_count > 0 && !request.accept_partial {
+                return match &filter {
+                    RowFilter::All => Ok(summary),
+                    // Other shards have already stored their rows, so the response cannot claim
+                    // that nothing was stored.
+                    RowFilter::InRanges { ranges, .. } => Err(Error::ShardMoving { shard: ranges[0].shard }),
                 };
             }
-            // Nothing of the rows: a retry may have fewer, where a table was dropped or a retention has passed since. Only a database
-            // that was made anew has never had them.
-            let number = origin.map(|origin| (origin, u64::from(database.id.0)));
-            let parts = route(parsed.batches, &map, database.id, &rows);
-            if matches!(rows, Rows::All) {
-                keyed.clear();
+            // The sequence must not depend on the rows, because a retry may have fewer after a
+            // table was dropped or points expired. Only a re-created database has never seen them.
+            let dedup_id = producer_id.map(|producer_id| (producer_id, u64::from(database.id.0)));
+            let shard_writes = partition_by_shard(parsed.batches, &map, database.id, &filter);
+            if matches!(filter, RowFilter::All) {
+                keyed_ranges.clear();
             }
-            let before = keyed.len();
-            keyed.extend(number.iter().flat_map(|_| &parts).map(|part| part.range.clone()));
-            // A second part under the same key would be taken for a repeat of the first.
-            let is_first =
-                |range: &ShardRange| !keyed[..before].iter().any(|stored| stored.start <= range.last && range.start <= stored.last);
-            let left = self.propose(parts, |range| number.filter(|_| is_first(range)), arrival.at).await?;
-            if left.is_empty() {
-                written.stored = rows_parsed > 0;
-                return Ok(written);
+            let keyed_before = keyed_ranges.len();
+            keyed_ranges.extend(dedup_id.iter().flat_map(|_| &shard_writes).map(|shard_write| shard_write.range.clone()));
+            // A second write to a range under the same key would be deduplicated against the first.
+            let is_first = |range: &ShardRange| {
+                !keyed_ranges[..keyed_before].iter().any(|stored| stored.start <= range.last && range.start <= stored.last)
+            };
+            let stale = self.propose(shard_writes, |range| dedup_id.filter(|_| is_first(range)), arrival.at).await?;
+            if stale.is_empty() {
+                summary.stored = rows_parsed > 0;
+                return Ok(summary);
             }
-            let sent = keyed.split_off(before);
-            keyed.extend(sent.into_iter().filter(|range| left.ranges().all(|left| left != range)));
-            rows = self.rows_left(&left, &database).await?;
-            if !left.dropped.is_empty() {
-                // This node had not heard of it yet.
+            let in_flight = keyed_ranges.split_off(keyed_before);
+            keyed_ranges.extend(in_flight.into_iter().filter(|range| stale.ranges().all(|stale| stale != range)));
+            filter = self.rows_to_retry(&stale, &database).await?;
+            if !stale.dropped.is_empty() {
+                // The local catalog did not reflect the drop yet.
                 Box::pin(self.cluster.refresh()).await?;
-                let before = std::mem::replace(&mut database, self.database(&request.database).await?);
-                if before.id != database.id {
-                    rows = Rows::All;
+                let previous = std::mem::replace(&mut database, self.get_or_create_database(&request.database).await?);
+                if previous.id != database.id {
+                    filter = RowFilter::All;
                 }
             }
         }
-        match rows {
-            Rows::In { ranges, .. } => Err(Error::Moving { shard: ranges[0].shard }),
-            Rows::All => Err(Error::SchemaMoving { database: database.name.to_string() }),
+        match filter {
+            RowFilter::InRanges { ranges, .. } => Err(Error::ShardMoving { shard: ranges[0].shard }),
+            RowFilter::All => Err(Error::SchemaChanging { database: database.name.to_string() }),
         }
     }
 
-    /// The rows, parsed with `database`, that are to be routed again, once this node knows the map to route them by.
-    async fn rows_left(&self, left: &Left, database: &DatabaseSchema) -> Result<Rows, Error> {
-        if !left.moved.is_empty() && !self.cluster.wait_for_other_ranges(&left.moved, SPLIT_PATIENCE).await {
-            return Err(Error::Moving { shard: left.moved[0].shard });
+    /// Waits until this node has the new shard map, and returns a filter for the rows to re-route.
+    /// `database` is the schema that they were parsed with.
+    async fn rows_to_retry(&self, stale: &StaleRanges, database: &DatabaseSchema) -> Result<RowFilter, Error> {
+        if !stale.moved.is_empty() && !self.cluster.wait_for_range_change(&stale.moved, SPLIT_TIMEOUT).await {
+            return Err(Error::ShardMoving { shard: stale.moved[0].shard });
         }
-        let newest_table = database.tables.values().map(|table| table.id).max().expect("the parts were of some table");
-        Ok(Rows::In { ranges: left.ranges().cloned().collect(), newest_table })
+        let newest_table = database.tables.values().map(|table| table.id).max().expect("the writes had at least one table");
+        Ok(RowFilter::InRanges { ranges: stale.ranges().cloned().collect(), newest_table })
     }
 
-    /// What is said of a body of which nothing would be stored in a database that is not there: it does not come to be by that.
-    async fn refused_before_it_is_there(
+    /// Parses a body for a database that does not exist yet. Returns a summary if nothing would be
+    /// stored, in which case the database must not be created.
+    async fn validate_before_auto_create(
         self: &Arc<Self>,
         request: &WriteRequest<'_>,
         body: &Bytes,
         arrival: &mut Arrival,
-        admitted: &mut Admitted,
-    ) -> Result<Option<Written>, Error> {
-        if !self.may_create(&request.database) {
+        permit: &mut AdmissionPermit,
+    ) -> Result<Option<WriteSummary>, Error> {
+        if !self.can_auto_create(&request.database) {
             return Ok(None);
         }
         let empty = DatabaseSchema {
@@ -214,91 +236,98 @@ impl Ingest {
             tables: BTreeMap::new(),
         };
         if self.cluster.has_full_schema() {
-            // Every line would be refused, and there may be room again without this node having heard of it.
+            // A full catalog rejects every line, and the local copy may not reflect that space was
+            // freed.
             Box::pin(self.cluster.refresh()).await?;
         }
-        let parsed = self.parse(request.precision, &Arc::new(empty), &self.cluster.shard_map(), body, arrival, admitted).await?;
-        let decided = parsed.refused_lines > 0 && (parsed.needs.is_empty() || !request.accept_partial);
-        Ok(decided.then(|| nothing_stored(arrival.at, &parsed)))
+        let parsed = self.parse(request.precision, &Arc::new(empty), &self.cluster.shard_map(), body, arrival, permit).await?;
+        let is_rejected = parsed.rejected_count > 0 && (parsed.schema_changes.is_empty() || !request.accept_partial);
+        Ok(is_rejected.then(|| unstored_summary(arrival.at, &parsed)))
     }
 
-    /// The database as it is agreed now; created where it is not there and may be.
-    async fn database(&self, name: &str) -> Result<Arc<DatabaseSchema>, Error> {
+    /// Returns the current schema of a database, creating the database if it is missing and
+    /// auto-creation applies.
+    async fn get_or_create_database(&self, name: &str) -> Result<Arc<DatabaseSchema>, Error> {
         match self.cluster.catalog().database(name) {
             Some(database) => Ok(database.clone()),
-            None if self.may_create(name) => self.cluster.create_database(name, None, None).await.map_err(|error| match error {
-                // Somebody has dropped it again already.
-                cluster::Error::NoDatabase { name } => Error::SchemaMoving { database: name },
+            None if self.can_auto_create(name) => self.cluster.create_database(name, None, None).await.map_err(|error| match error {
+                // The database was dropped again concurrently.
+                cluster::Error::DatabaseNotFound { name } => Error::SchemaChanging { database: name },
                 error => error.into(),
             }),
-            None => self.known_after_all(name).await,
+            None => self.refresh_and_get_database(name).await,
         }
     }
 
-    /// Whether a write makes a database that is not there. The default one is there for whoever asks, so for whoever writes too.
-    fn may_create(&self, name: &str) -> bool {
+    /// Returns whether a write creates the database if it is missing. The default database always
+    /// appears to exist for queries, so it must for writes too.
+    fn can_auto_create(&self, name: &str) -> bool {
         self.options.auto_create_databases || name == DEFAULT_DATABASE
     }
 
-    /// A database that this node does not know: another may have made it just now, and a client that is told it is not
-    /// there throws its points away.
-    async fn known_after_all(&self, name: &str) -> Result<Arc<DatabaseSchema>, Error> {
-        // Boxed: it is seldom asked for, and every write would hold its room.
+    /// Refreshes the catalog and looks up a database that is missing locally. Another node may have
+    /// just created it, and clients drop their points on a "not found" error.
+    async fn refresh_and_get_database(&self, name: &str) -> Result<Arc<DatabaseSchema>, Error> {
+        // Box this cold path to keep the write future small.
         Box::pin(self.cluster.refresh()).await?;
         let catalog = self.cluster.catalog();
         catalog.database(name).cloned().ok_or_else(|| match name.rsplit_once('/') {
             Some((database, policy)) if catalog.database(database).is_some() => {
-                Error::NoPolicy { database: database.to_owned(), policy: policy.to_owned() }
+                Error::RetentionPolicyNotFound { database: database.to_owned(), policy: policy.to_owned() }
             }
-            _ => cluster::Error::NoDatabase { name: name.to_owned() }.into(),
+            _ => cluster::Error::DatabaseNotFound { name: name.to_owned() }.into(),
         })
     }
 
-    /// Parses `body` into batches whose columns are all agreed. Also gives the database that they are of: it may have been made anew.
-    async fn parse_agreed(
+    /// Parses `body` and commits any new tables and columns. Also returns the schema that the
+    /// batches refer to, since the database may have been re-created.
+    async fn parse_and_update_schema(
         self: &Arc<Self>,
         request: &WriteRequest<'_>,
         mut database: Arc<DatabaseSchema>,
         map: &Arc<ShardMap>,
         body: &Bytes,
         arrival: &mut Arrival,
-        admitted: &mut Admitted,
-    ) -> Result<(Parsed, Arc<DatabaseSchema>), Error> {
+        permit: &mut AdmissionPermit,
+    ) -> Result<(ParsedBody, Arc<DatabaseSchema>), Error> {
         let was_full = self.cluster.has_full_schema();
-        let mut parsed = self.parse(request.precision, &database, map, body, arrival, admitted).await?;
-        if parsed.schema_refuses {
-            // Clients throw away what is refused, and what stands in its way may have been dropped without this node having heard of it.
+        let mut parsed = self.parse(request.precision, &database, map, body, arrival, permit).await?;
+        if parsed.has_schema_rejections {
+            // Clients drop rejected lines, so first check whether the conflicting table or database
+            // has been dropped on another node.
             Box::pin(self.cluster.refresh()).await?;
-            let newest = self.database(&database.name).await?;
-            if may_fit_since((&database, was_full), (&newest, self.cluster.has_full_schema())) {
-                database = newest;
-                // The next parse counts its own.
+            let latest = self.get_or_create_database(&database.name).await?;
+            if may_accept_after_refresh((&database, was_full), (&latest, self.cluster.has_full_schema())) {
+                database = latest;
+                // Free the batches, because the next parse releases their reservation.
                 parsed.batches = Vec::new();
-                parsed = self.parse(request.precision, &database, map, body, arrival, admitted).await?;
+                parsed = self.parse(request.precision, &database, map, body, arrival, permit).await?;
             }
         }
-        for _ in 0..AGREEMENTS {
-            let decided = parsed.refused_lines > 0 && !request.accept_partial;
-            if parsed.needs.is_empty() || decided {
+        for _ in 0..MAX_SCHEMA_UPDATE_ATTEMPTS {
+            let is_rejected = parsed.rejected_count > 0 && !request.accept_partial;
+            if parsed.schema_changes.is_empty() || is_rejected {
                 return Ok((parsed, database));
             }
-            // Columns that cannot be added are refused line by line next time: by then the catalog says what they conflict with.
-            let agreed = match self.cluster.add_columns(&database.name, std::mem::take(&mut parsed.needs)).await {
-                Ok(agreed) => agreed.catalog.database(&database.name).cloned(),
-                // Dropped since this node heard of it: as for rows of known columns, it is made anew where it may be.
-                Err(cluster::Error::NoDatabase { .. }) => None,
+            // Columns that cannot be added are rejected line by line in the next parse, when the
+            // catalog shows the conflict.
+            let committed = match self.cluster.add_columns(&database.name, std::mem::take(&mut parsed.schema_changes)).await {
+                Ok(committed) => committed.catalog.database(&database.name).cloned(),
+                // The database was dropped in the meantime. Re-create it if allowed, as for writes
+                // to existing columns.
+                Err(cluster::Error::DatabaseNotFound { .. }) => None,
                 Err(error) => return Err(error.into()),
             };
-            database = match agreed {
+            database = match committed {
                 Some(database) => database,
                 None => {
                     Box::pin(self.cluster.refresh()).await?;
-                    self.database(&database.name).await?
+                    self.get_or_create_database(&database.name).await?
                 }
             };
-            parsed = self.parse(request.precision, &database, map, body, arrival, admitted).await?;
+            parsed = self.parse(request.precision, &database, map, body, arrival, permit).await?;
         }
-        Err(Error::SchemaMoving { database: database.name.to_string() })
+        Err(Error::SchemaChanging { database: database.name.to_string() })
     }
 
     async fn parse(
@@ -308,51 +337,52 @@ impl Ingest {
         map: &Arc<ShardMap>,
         body: &Bytes,
         arrival: &mut Arrival,
-        admitted: &mut Admitted,
-    ) -> Result<Parsed, Error> {
+        permit: &mut AdmissionPermit,
+    ) -> Result<ParsedBody, Error> {
         let parsed = match body.len() {
-            ..=LARGE_BODY_BYTES => self.parse_here(precision, database, map, body, *arrival, admitted)?,
-            _ => self.parse_beside(precision, database, map, body, *arrival, admitted).await?,
+            ..=LARGE_BODY_BYTES => self.parse_inline(precision, database, map, body, *arrival, permit)?,
+            _ => self.parse_blocking(precision, database, map, body, *arrival, permit).await?,
         };
-        arrival.counted_from = parsed.counted_from;
+        arrival.base_timestamp = parsed.base_timestamp;
         Ok(parsed)
     }
 
-    /// [`parse_here`](Ingest::parse_here), beside the connections' threads.
-    async fn parse_beside(
+    /// Runs [`parse_inline`](Ingest::parse_inline) on the blocking thread pool.
+    async fn parse_blocking(
         self: &Arc<Self>,
         precision: Precision,
         database: &Arc<DatabaseSchema>,
         map: &Arc<ShardMap>,
         body: &Bytes,
         arrival: Arrival,
-        admitted: &mut Admitted,
-    ) -> Result<Parsed, Error> {
+        permit: &mut AdmissionPermit,
+    ) -> Result<ParsedBody, Error> {
         let (ingest, database, map, body) = (self.clone(), database.clone(), map.clone(), body.clone());
-        // Should this request be given up meanwhile, the parser holds the share until it is done.
-        let share = admitted.take();
+        // Move the permit into the task, so that it is held until parsing ends even if the request
+        // is cancelled.
+        let task_permit = permit.take();
         let parsing = tokio::task::spawn_blocking(move || {
-            let parsed = ingest.parse_here(precision, &database, &map, &body, arrival, &share);
-            (parsed, share)
+            let parsed = ingest.parse_inline(precision, &database, &map, &body, arrival, &task_permit);
+            (parsed, task_permit)
         });
-        let (parsed, share) = parsing.await.expect("the parser does not panic");
-        *admitted = share;
+        let (parsed, task_permit) = parsing.await.expect("the parser does not panic");
+        *permit = task_permit;
         parsed
     }
 
-    fn parse_here(
+    fn parse_inline(
         &self,
         precision: Precision,
         database: &Arc<DatabaseSchema>,
         map: &ShardMap,
         body: &[u8],
         arrival: Arrival,
-        admitted: &Admitted,
-    ) -> Result<Parsed, Error> {
-        let options = ParseOptions { admitted: Some(admitted), ..self.parse_options(precision, database, map, arrival) };
-        let mut parser = self.parsers.take(database.id);
+        permit: &AdmissionPermit,
+    ) -> Result<ParsedBody, Error> {
+        let options = ParseOptions { permit: Some(permit), ..self.parse_options(precision, database, map, arrival) };
+        let mut parser = self.parsers.acquire(database.id);
         let parsed = parser.parse(body, &options);
-        self.parsers.give_back(database.id, parser);
+        self.parsers.release(database.id, parser);
         parsed
     }
 
@@ -365,98 +395,105 @@ impl Ingest {
     ) -> ParseOptions<'a> {
         ParseOptions {
             precision,
-            arrival: arrival.counted_from.unwrap_or(arrival.at),
-            instants: arrival.counted_from.is_none().then_some(&self.instants),
+            arrival: arrival.base_timestamp.unwrap_or(arrival.at),
+            timestamps: arrival.base_timestamp.is_none().then_some(&self.timestamps),
             schema: Some(database),
-            cutoff: self.cluster.cutoff(database),
+            cutoff: self.cluster.retention_cutoff(database),
             limits: LineLimits {
                 line_bytes: self.options.max_line_bytes,
-                full_schema: self.cluster.has_full_schema(),
+                is_schema_full: self.cluster.has_full_schema(),
                 ..LineLimits::default()
             },
             map: Some(map),
-            admitted: None,
+            permit: None,
         }
     }
 
-    /// Proposes the parts to their shards, all at once. Gives the ranges whose rows are not stored. `number` gives that of a request
-    /// with a key, for a range: who numbers it, and its number.
+    /// Proposes all writes to their shards concurrently and returns the ranges whose rows were not
+    /// stored.
+    ///
+    /// `dedup_id` returns the producer id and sequence for a range if the request has an
+    /// idempotency key.
     async fn propose(
         &self,
-        mut parts: Vec<ShardPart>,
-        number: impl Fn(&ShardRange) -> Option<(u128, u64)>,
-        arrived: Timestamp,
-    ) -> Result<Left, Error> {
-        // A body keeps its share while it waits for a leader: those of one shard must not take the room of all others.
+        mut shard_writes: Vec<ShardBatches>,
+        dedup_id: impl Fn(&ShardRange) -> Option<(u128, u64)>,
+        arrived_at: Timestamp,
+    ) -> Result<StaleRanges, Error> {
+        // A body holds its permit while it waits for a leader. Writes to one stalled shard must not
+        // use up the capacity of all others.
         if self.admission.is_half_full()
-            && let Some(part) = parts.iter().find(|part| self.cluster.is_stalled(part.range.shard))
+            && let Some(shard_write) = shard_writes.iter().find(|shard_write| self.cluster.is_stalled(shard_write.range.shard))
         {
-            return Err(Error::Stalled { shard: part.range.shard });
+            return Err(Error::ShardStalled { shard: shard_write.range.shard });
         }
-        // A single part, which most requests are, needs no gathering.
-        if parts.len() == 1 {
-            let (sent, (shard, part)) = self.numbered(parts.remove(0), &number, arrived);
-            return gather([(sent, self.cluster.write(shard, part).await)]);
+        // Fast path for the common case of a single shard.
+        if shard_writes.len() == 1 {
+            let (in_flight, (shard, shard_write)) = self.prepare_shard_write(shard_writes.remove(0), &dedup_id, arrived_at);
+            return collect_results([(in_flight, self.cluster.write(shard, shard_write).await)]);
         }
-        let (sent, parts): (Vec<Sent>, Vec<_>) = parts.into_iter().map(|part| self.numbered(part, &number, arrived)).unzip();
-        gather(sent.into_iter().zip(self.cluster.write_all(parts).await))
+        let (in_flight, shard_writes): (Vec<InFlightWrite>, Vec<_>) =
+            shard_writes.into_iter().map(|shard_write| self.prepare_shard_write(shard_write, &dedup_id, arrived_at)).unzip();
+        collect_results(in_flight.into_iter().zip(self.cluster.write_all(shard_writes).await))
     }
 
-    /// A part as its shard takes it, and what is to be known when it is answered.
-    fn numbered(
+    /// Assigns a producer id and sequence to a shard write. Returns the state needed to interpret
+    /// its result, and the request for the shard.
+    fn prepare_shard_write(
         &self,
-        part: ShardPart,
-        number: impl Fn(&ShardRange) -> Option<(u128, u64)>,
-        arrived: Timestamp,
-    ) -> (Sent, (ShardId, WritePart)) {
-        let ShardPart { range, batches } = part;
-        let number = number(&range);
-        let (origin, sequence, retry_window) = match number {
-            Some((origin, sequence)) => (origin, sequence, RetryWindow::Day),
-            None => (self.options.origin, self.next_sequence.fetch_add(1, Relaxed), RetryWindow::Recent),
+        shard_write: ShardBatches,
+        dedup_id: impl Fn(&ShardRange) -> Option<(u128, u64)>,
+        arrived_at: Timestamp,
+    ) -> (InFlightWrite, (ShardId, ShardWrite)) {
+        let ShardBatches { range, batches } = shard_write;
+        let dedup_id = dedup_id(&range);
+        let (producer_id, sequence, retry_window) = match dedup_id {
+            Some((producer_id, sequence)) => (producer_id, sequence, RetryWindow::Day),
+            None => (self.options.producer_id, self.next_sequence.fetch_add(1, Relaxed), RetryWindow::Recent),
         };
-        let rows: usize = number.map_or(0, |_| batches.iter().map(|batch| batch.rows()).sum());
-        let part = WritePart { origin, sequence, arrived, range_version: range.version, retry_window, batches };
+        let expected_rows: usize = dedup_id.map_or(0, |_| batches.iter().map(|batch| batch.rows()).sum());
+        let shard_write = ShardWrite { producer_id, sequence, arrived_at, range_version: range.version, retry_window, batches };
         let shard = range.shard;
-        (Sent { range, rows }, (shard, part))
+        (InFlightWrite { range, expected_rows }, (shard, shard_write))
     }
 }
 
-/// Whether lines that the schema refused may fit by now. Given are their database as it was and is, and whether all databases together took
-/// and take what they may.
-fn may_fit_since(before: (&Arc<DatabaseSchema>, bool), newest: (&Arc<DatabaseSchema>, bool)) -> bool {
-    !Arc::ptr_eq(before.0, newest.0) || (before.1 && !newest.1)
+/// Returns whether lines that the old schema rejected might be accepted now. Each argument is the
+/// database schema and whether the catalog was full.
+fn may_accept_after_refresh(before: (&Arc<DatabaseSchema>, bool), latest: (&Arc<DatabaseSchema>, bool)) -> bool {
+    !Arc::ptr_eq(before.0, latest.0) || (before.1 && !latest.1)
 }
 
-/// What is said of a body until something of it is stored.
-fn nothing_stored(arrived: Timestamp, parsed: &Parsed) -> Written {
-    Written {
-        arrived,
-        lines: (parsed.rows + parsed.refused_lines) as u64,
-        refused_lines: parsed.refused_lines as u64,
-        refused: parsed.refused.clone(),
+/// Returns the summary of a body before any of it is stored.
+fn unstored_summary(arrived_at: Timestamp, parsed: &ParsedBody) -> WriteSummary {
+    WriteSummary {
+        arrived_at,
+        lines: (parsed.rows + parsed.rejected_count) as u64,
+        rejected_count: parsed.rejected_count as u64,
+        rejected: parsed.rejected.clone(),
         stored: false,
     }
 }
 
-/// A part that waits for its answer.
+/// A shard write that is awaiting its result.
 #[derive(Clone)]
-struct Sent {
+struct InFlightWrite {
     range: ShardRange,
-    /// Rows that its shard has to have stored under the number of a request with a key.
-    rows: usize,
+    /// Number of rows that the shard must report as stored if the request has an idempotency key,
+    /// and 0 otherwise.
+    expected_rows: usize,
 }
 
-/// Ranges whose parts must be sent again.
+/// Ranges whose writes must be retried because they were routed with stale metadata.
 #[derive(Default)]
-struct Left {
-    /// By a new map.
+struct StaleRanges {
+    /// Ranges to retry with a new shard map.
     moved: Vec<ShardRange>,
-    /// By a new catalog.
+    /// Ranges to retry with a new catalog.
     dropped: Vec<ShardRange>,
 }
 
-impl Left {
+impl StaleRanges {
     fn ranges(&self) -> impl Iterator<Item = &ShardRange> {
         self.moved.iter().chain(&self.dropped)
     }
@@ -466,43 +503,47 @@ impl Left {
     }
 }
 
-/// What must be sent again; an error if there was any, one that may pass before one that stays.
-fn gather(answers: impl IntoIterator<Item = (Sent, cluster::Result<Applied>)>) -> Result<Left, Error> {
-    let mut left = Left::default();
+/// Combines the results of shard writes into the ranges to retry. If any failed, returns an error
+/// instead, preferring a retryable one.
+fn collect_results(results: impl IntoIterator<Item = (InFlightWrite, cluster::Result<ApplyResult>)>) -> Result<StaleRanges, Error> {
+    let mut stale = StaleRanges::default();
     let mut worst: Option<Error> = None;
-    for (sent, answer) in answers {
-        let error = match answer {
+    for (in_flight, result) in results {
+        let error = match result {
             Err(error) => Error::from(error),
             Ok(applied) => match applied.outcome() {
-                // A shard that knows the number tells what it has stored under it.
-                Outcome::Stored { rows } if (*rows as usize) < sent.rows => Error::AnsweredBefore,
-                Outcome::Stored { .. } => continue,
-                Outcome::WrongRange { .. } => {
-                    left.moved.push(sent.range);
+                // For a duplicate, the shard reports how many rows the original write stored.
+                ApplyOutcome::Stored { rows } if (*rows as usize) < in_flight.expected_rows => Error::IdempotencyConflict,
+                ApplyOutcome::Stored { .. } => continue,
+                ApplyOutcome::WrongRange { .. } => {
+                    stale.moved.push(in_flight.range);
                     continue;
                 }
-                Outcome::Dropped => {
-                    left.dropped.push(sent.range);
+                ApplyOutcome::TableDropped => {
+                    stale.dropped.push(in_flight.range);
                     continue;
                 }
-                Outcome::Done | Outcome::Ignored => unreachable!("a write is stored, or nothing of it is"),
+                ApplyOutcome::Applied | ApplyOutcome::Ignored => unreachable!("a write is either stored or not stored at all"),
             },
         };
-        if worst.as_ref().is_none_or(|w| w.kind() != ErrorKind::TryAgain) {
+        if worst.as_ref().is_none_or(|w| w.kind() != ErrorKind::Unavailable) {
             worst = Some(error);
         }
     }
-    let first_left = left.ranges().next().map(|range| range.shard);
-    match (worst, first_left) {
-        // Rows that were never stored are sent again first: whoever is refused throws the body away.
-        (Some(Error::AnsweredBefore), Some(shard)) => Err(Error::Moving { shard }),
-        (worst, _) => worst.map_or(Ok(left), Err),
+    let first_stale = stale.ranges().next().map(|range| range.shard);
+    match (worst, first_stale) {
+        // Prefer the retryable error while some rows are not stored, because the client drops the
+        // body after a rejection.
+        (Some(Error::IdempotencyConflict), Some(shard)) => Err(Error::ShardMoving { shard }),
+        (worst, _) => worst.map_or(Ok(stale), Err),
     }
 }
 
-/// Who numbers the parts of a request that has a key: the same key with another body is another request. Each shard gets one part
-/// of it, and a shard that was split off remembers what the whole one has stored.
-fn origin_of(request: &WriteRequest<'_>, key: &str, body: &[u8]) -> u128 {
+/// Derives the producer id of a request with an idempotency key.
+///
+/// The same key with a different body is a different request. Each shard receives one write under
+/// this id, and a shard created by a split inherits the idempotency table of its parent.
+fn keyed_producer_id(request: &WriteRequest<'_>, key: &str, body: &[u8]) -> u128 {
     let mut hash = Xxh3::new();
     for text in [&*request.database, key] {
         hash.update(&(text.len() as u64).to_le_bytes());
@@ -518,7 +559,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn refused_lines_may_fit_once_there_is_room_for_the_schema_again() {
+    fn rejected_lines_may_be_accepted_once_the_catalog_has_space() {
         let database = |id| {
             let (name, routing_tag) = (DEFAULT_DATABASE.into(), DEFAULT_ROUTING_TAG.into());
             Arc::new(DatabaseSchema { id: DatabaseId(id), name, routing_tag, retention_ns: None, tables: BTreeMap::new() })
@@ -531,8 +572,8 @@ mod tests {
             ((&old, false), (&old, false), false),
             ((&old, true), (&new, true), true),
         ];
-        for (before, newest, may_fit) in cases {
-            assert_eq!(may_fit_since(before, newest), may_fit, "{before:?} {newest:?}");
+        for (before, latest, may_fit) in cases {
+            assert_eq!(may_accept_after_refresh(before, latest), may_fit, "{before:?} {latest:?}");
         }
     }
 }

@@ -1,6 +1,7 @@
-//! A node in a temporary directory, spoken to over a real socket, and its rows read back without SQL.
+//! Test harness: a node in a temporary directory that is accessed over a real socket, with helpers
+//! to read its rows without SQL.
 
-// Each test program uses its own part of this.
+// Each test binary uses only some of the helpers.
 #![allow(dead_code)]
 
 pub(crate) mod two;
@@ -11,7 +12,7 @@ use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 use arrow::util::pretty::pretty_format_batches;
 use cluster::{Clock, Cluster, ClusterOptions, PeerOptions};
 use ingest::request::WriteRequest;
-use ingest::write::Written;
+use ingest::write::WriteSummary;
 use ingest::{Ingest, IngestOptions};
 use model::Timestamp;
 use prometheus_client::registry::Registry;
@@ -22,10 +23,10 @@ use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-/// The node's clock says this, until a test moves it.
+/// The time on the node's clock until a test changes it.
 pub(crate) const NOW: i64 = 1_700_000_000_000_000_000;
 
-pub(crate) struct Node {
+pub(crate) struct TestNode {
     pub ingest: Arc<Ingest>,
     pub cluster: Arc<Cluster>,
     pub clock: Arc<AtomicI64>,
@@ -33,20 +34,20 @@ pub(crate) struct Node {
     _dir: TempDir,
 }
 
-pub(crate) struct Answer {
+pub(crate) struct HttpResponse {
     pub status: u16,
-    pub head: String,
+    pub headers: String,
     pub body: Vec<u8>,
 }
 
-impl Answer {
+impl HttpResponse {
     pub(crate) fn json(&self) -> Value {
         serde_json::from_slice(&self.body).unwrap_or_else(|e| panic!("{e}: {}", self.text()))
     }
 
-    /// The body without `errorId`, which is another one each time.
+    /// Returns the error body without `errorId`, which differs for every request.
     pub(crate) fn error(&self) -> Value {
-        assert_eq!(self.header("content-type"), Some("application/json"), "{}", self.head);
+        assert_eq!(self.header("content-type"), Some("application/json"), "{}", self.headers);
         let mut body = self.json();
         let id = body.as_object_mut().expect("an object").remove("errorId").expect("an errorId");
         assert_eq!(id.as_str().map(str::len), Some(32), "{id}");
@@ -58,41 +59,48 @@ impl Answer {
     }
 
     pub(crate) fn header(&self, name: &str) -> Option<&str> {
-        self.head.lines().filter_map(|line| line.split_once(": ")).find(|(n, _)| n.eq_ignore_ascii_case(name)).map(|(_, value)| value)
+        self.headers.lines().filter_map(|line| line.split_once(": ")).find(|(n, _)| n.eq_ignore_ascii_case(name)).map(|(_, value)| value)
     }
 }
 
-impl Node {
-    pub(crate) async fn start() -> Node {
-        Node::start_with(|_| {}).await
+impl TestNode {
+    pub(crate) async fn start() -> TestNode {
+        TestNode::start_with(|_| {}).await
     }
 
-    pub(crate) async fn start_with(change: impl FnOnce(&mut IngestOptions)) -> Node {
-        Node::start_among(7, None, change).await
+    pub(crate) async fn start_with(configure_ingest: impl FnOnce(&mut IngestOptions)) -> TestNode {
+        TestNode::start_with_peers(7, None, configure_ingest).await
     }
 
-    /// A node that is alone, or one of several.
-    pub(crate) async fn start_among(seed: u64, peers: Option<PeerOptions>, change: impl FnOnce(&mut IngestOptions)) -> Node {
-        let among = |cluster: &mut ClusterOptions| {
+    /// Starts a standalone node, or a cluster member if `peers` is given.
+    pub(crate) async fn start_with_peers(
+        seed: u64,
+        peers: Option<PeerOptions>,
+        configure_ingest: impl FnOnce(&mut IngestOptions),
+    ) -> TestNode {
+        let configure_cluster = |cluster: &mut ClusterOptions| {
             if let Some(peers) = &peers {
                 cluster.node = peers.http.clone();
             }
             cluster.seed = seed;
             cluster.peers = peers;
         };
-        Node::start_on(among, change).await
+        TestNode::start_with_options(configure_cluster, configure_ingest).await
     }
 
-    /// A node on what a test makes of its cluster, such as another disk.
-    pub(crate) async fn start_on(among: impl FnOnce(&mut ClusterOptions), change: impl FnOnce(&mut IngestOptions)) -> Node {
+    /// Starts a node with customized cluster options, for example a different file system.
+    pub(crate) async fn start_with_options(
+        configure_cluster: impl FnOnce(&mut ClusterOptions),
+        configure_ingest: impl FnOnce(&mut IngestOptions),
+    ) -> TestNode {
         let dir = TempDir::new().expect("a temporary directory");
         let time = Arc::new(AtomicI64::new(NOW));
         let clock: Clock = {
             let time = time.clone();
             Arc::new(move || Timestamp(time.load(Relaxed)))
         };
-        let mut cluster = ClusterOptions { shards: 2, ..ClusterOptions::alone("test", dir.path().to_owned(), clock.clone(), 7) };
-        among(&mut cluster);
+        let mut cluster = ClusterOptions { shards: 2, ..ClusterOptions::standalone("test", dir.path().to_owned(), clock.clone(), 7) };
+        configure_cluster(&mut cluster);
         let cluster = Cluster::start(cluster).await.expect("the node starts");
         let mut options = IngestOptions {
             auto_create_databases: true,
@@ -100,19 +108,19 @@ impl Node {
             max_line_bytes: 1 << 20,
             max_in_flight_bytes: 256 << 20,
             clock,
-            origin: 1,
+            producer_id: 1,
         };
-        change(&mut options);
+        configure_ingest(&mut options);
         let ingest = Ingest::new(cluster.clone(), options);
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("an address").to_string();
         let router = ingest::http::router(ingest.clone());
         tokio::spawn(async move { axum::serve(listener, router).await });
-        Node { ingest, cluster, clock: time, address, _dir: dir }
+        TestNode { ingest, cluster, clock: time, address, _dir: dir }
     }
 
-    /// Sends a request with these header lines and body.
-    pub(crate) async fn send(&self, line: &str, headers: &[&str], body: &[u8]) -> Answer {
+    /// Sends a request with the given header lines and body.
+    pub(crate) async fn send(&self, line: &str, headers: &[&str], body: &[u8]) -> HttpResponse {
         let mut request = format!("{line} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n");
         for header in headers {
             request.push_str(header);
@@ -124,86 +132,88 @@ impl Node {
         request.push_str("\r\n");
         let mut bytes = request.into_bytes();
         bytes.extend_from_slice(body);
-        self.exchange(&bytes).await
+        self.send_raw(&bytes).await
     }
 
-    /// Sends bytes as they are and reads the answer to its end.
-    pub(crate) async fn exchange(&self, bytes: &[u8]) -> Answer {
+    /// Sends raw bytes and reads the complete response.
+    pub(crate) async fn send_raw(&self, bytes: &[u8]) -> HttpResponse {
         let mut stream = TcpStream::connect(&self.address).await.expect("a connection");
         stream.write_all(bytes).await.expect("the server reads the whole request");
-        Node::answer(stream).await
+        TestNode::read_response(stream).await
     }
 
-    /// Sends bytes, then nothing more, and reads the answer to its end.
-    pub(crate) async fn broken_off(&self, bytes: &[u8]) -> Answer {
+    /// Sends raw bytes, half-closes the connection and reads the complete response.
+    pub(crate) async fn send_truncated(&self, bytes: &[u8]) -> HttpResponse {
         let mut stream = TcpStream::connect(&self.address).await.expect("a connection");
         stream.write_all(bytes).await.expect("the server reads the whole request");
-        stream.shutdown().await.expect("it is open");
-        Node::answer(stream).await
+        stream.shutdown().await.expect("failed to half-close the connection");
+        TestNode::read_response(stream).await
     }
 
-    async fn answer(mut stream: TcpStream) -> Answer {
-        let mut answer = Vec::new();
-        stream.read_to_end(&mut answer).await.expect("an answer");
-        let end = answer.windows(4).position(|w| w == b"\r\n\r\n").expect("a head");
-        let head = String::from_utf8(answer[..end].to_vec()).expect("a head is text");
-        let status = head[9..12].parse().expect("a status");
-        Answer { status, head, body: answer[end + 4..].to_vec() }
+    async fn read_response(mut stream: TcpStream) -> HttpResponse {
+        let mut bytes = Vec::new();
+        stream.read_to_end(&mut bytes).await.expect("a response");
+        let end = bytes.windows(4).position(|w| w == b"\r\n\r\n").expect("response headers");
+        let headers = String::from_utf8(bytes[..end].to_vec()).expect("headers are UTF-8");
+        let status = headers[9..12].parse().expect("a status");
+        HttpResponse { status, headers, body: bytes[end + 4..].to_vec() }
     }
 
-    pub(crate) async fn write(&self, line: &str, body: &str) -> Answer {
+    pub(crate) async fn write(&self, line: &str, body: &str) -> HttpResponse {
         self.send(&format!("POST {line}"), &[], body.as_bytes()).await
     }
 
-    /// Writes without a socket, by these parameters of InfluxDB 3. On a runtime of one thread, bodies that are begun together are a bundle.
-    pub(crate) async fn write_at_once(&self, parameters: &str, body: &str) -> Result<Written, ingest::Error> {
-        let request = WriteRequest::read("/api/v3/write_lp", parameters).expect("a path for writes").expect("a good request");
-        let mut admitted = self.ingest.admission().share();
-        admitted.hold(body.len() as u64)?;
-        self.ingest.write(&request, body.to_owned().into(), None, &mut admitted).await
+    /// Calls `Ingest::write` directly, with InfluxDB 3 query `parameters`. On a single-threaded
+    /// runtime, writes that are started together are coalesced.
+    pub(crate) async fn write_in_process(&self, parameters: &str, body: &str) -> Result<WriteSummary, ingest::Error> {
+        let request = WriteRequest::parse("/api/v3/write_lp", parameters).expect("a write endpoint").expect("valid parameters");
+        let mut permit = self.ingest.admission().empty_permit();
+        permit.reserve(body.len() as u64)?;
+        self.ingest.write(&request, body.to_owned().into(), None, &mut permit).await
     }
 
-    /// How many bundles were proposed, and how many bodies they had.
-    pub(crate) fn bundles(&self) -> [usize; 2] {
-        ["count", "sum"].map(|what| self.figure(&format!("alluvium_ingest_bundle_bodies_{what}")))
+    /// Returns the number of coalesced writes and the total number of bodies in them.
+    pub(crate) fn coalescing_counts(&self) -> [usize; 2] {
+        ["count", "sum"].map(|suffix| self.metric_value(&format!("alluvium_ingest_bundle_bodies_{suffix}")))
     }
 
-    /// Rows that its shards have stored, counted as often as they were written.
+    /// Returns the number of rows applied by this node's shards, including duplicates.
     pub(crate) fn applied_rows(&self) -> usize {
-        self.figure("alluvium_applied_rows_total")
+        self.metric_value("alluvium_applied_rows_total")
     }
 
-    fn figure(&self, name: &str) -> usize {
+    fn metric_value(&self, name: &str) -> usize {
         let (mut registry, mut text) = (Registry::default(), String::new());
         self.ingest.metrics().register(&mut registry);
         self.cluster.metrics().register(&mut registry);
         prometheus_client::encoding::text::encode(&mut text, &registry).expect("writing to memory");
-        let figure = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-        figure.expect("a figure").parse::<f64>().expect("a number") as usize
+        let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+        value.expect("the metric exists").parse::<f64>().expect("a number") as usize
     }
 
-    /// Writes what must be taken.
-    pub(crate) async fn stored(&self, line: &str, body: &str) {
-        let answer = self.write(line, body).await;
-        assert_eq!((answer.status, answer.text().as_str()), (204, ""), "{line}: {body}");
+    /// Writes `body` and asserts that the response is 204.
+    pub(crate) async fn write_ok(&self, line: &str, body: &str) {
+        let response = self.write(line, body).await;
+        assert_eq!((response.status, response.text().as_str()), (204, ""), "{line}: {body}");
     }
 
-    /// A table's rows as text, one line each, in order; empty where there is no such table.
+    /// Returns the rows of a table as sorted lines of text. The result is empty if the table does
+    /// not exist.
     pub(crate) async fn rows(&self, database: &str, table: &str) -> Vec<String> {
         let catalog = self.cluster.catalog();
         let Some(table) = catalog.database(database).and_then(|d| d.tables.get(table)) else { return Vec::new() };
         let schema = arrow_schema(table);
-        let named = |name: &str| match table.column(name) {
+        let scan_column = |name: &str| match table.column(name) {
             Some(column) => ScanColumn::Column(column.id),
             None => ScanColumn::Time,
         };
         let request = ScanRequest {
             table: table.clone(),
-            projection: schema.fields().iter().map(|f| named(f.name())).collect(),
+            projection: schema.fields().iter().map(|f| scan_column(f.name())).collect(),
             times: i64::MIN..=i64::MAX,
             tags: Vec::new(),
             batch_rows: 1_000,
-            stopped: Arc::default(),
+            cancelled: Arc::default(),
         };
         let mut rows = Vec::new();
         for shard in self.cluster.shards() {

@@ -1,53 +1,54 @@
-//! Two nodes, and what a test holds up between them.
+//! Test harness: a two-node cluster in which tests can block traffic between the nodes.
 
 use std::time::Duration;
 
-use cluster::peer::{PeerDoor, PeerSecurity, serve};
-use cluster::{MoveState, PeerOptions};
+use cluster::peer::{PeerSecurity, PeerServer, serve};
+use cluster::{OperationState, PeerOptions};
 use model::ShardId;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
-use super::Node;
+use super::TestNode;
 
-/// Longer than a split takes.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+/// Upper limit for waits in these tests. It is longer than a split takes.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Two nodes: one keeps the rows and decides, the other takes lines and hears of nothing while `held`, until it asks.
-pub(crate) struct Two {
-    pub storage: Node,
-    pub ingest: Node,
-    /// While it says so, no write reaches shard 1.
-    pub hangs: watch::Sender<bool>,
-    held: watch::Sender<bool>,
+/// A storage node that also leads the metadata group, and an ingest node. While `metadata_paused`
+/// is set, the ingest node receives no metadata updates until it requests them.
+pub(crate) struct TwoNodeCluster {
+    pub storage: TestNode,
+    pub ingest: TestNode,
+    /// While set, writes to shard 1 are blocked.
+    pub shard_1_blocked: watch::Sender<bool>,
+    metadata_paused: watch::Sender<bool>,
 }
 
-impl Two {
-    pub(crate) async fn start() -> Two {
-        let (held, hangs) = (watch::Sender::new(false), watch::Sender::new(false));
+impl TwoNodeCluster {
+    pub(crate) async fn start() -> TwoNodeCluster {
+        let (metadata_paused, shard_1_blocked) = (watch::Sender::new(false), watch::Sender::new(false));
         let [first, second] = [listener().await, listener().await];
         let join = vec![first.local_addr().unwrap().to_string(), second.local_addr().unwrap().to_string()];
-        let storage = start(1, "storage", first, &join, Some(1), [&held, &hangs]).await;
-        let ingest = start(2, "ingest", second, &join, None, [&held, &hangs]).await;
-        Two { storage, ingest, hangs, held }
+        let storage = start(1, "storage", first, &join, Some(1), [&metadata_paused, &shard_1_blocked]).await;
+        let ingest = start(2, "ingest", second, &join, None, [&metadata_paused, &shard_1_blocked]).await;
+        TwoNodeCluster { storage, ingest, shard_1_blocked, metadata_paused }
     }
 
-    /// Has the node that takes lines know all of now and nothing of what is decided from here on.
-    pub(crate) async fn hold_news(&self) {
-        self.ingest.cluster.refresh().await.expect("the metadata is led");
-        self.held.send_replace(true);
+    /// Brings the ingest node's metadata up to date and then withholds further updates.
+    pub(crate) async fn pause_metadata_updates(&self) {
+        self.ingest.cluster.refresh().await.expect("the metadata group has a leader");
+        self.metadata_paused.send_replace(true);
     }
 
-    /// Splits shard 1, to the end.
+    /// Splits shard 1 and waits for the split to complete.
     pub(crate) async fn split(&self) {
         let storage = &self.storage.cluster;
-        let child = storage.split(ShardId(1), None).await.unwrap();
+        let child = storage.split_shard(ShardId(1), None).await.unwrap();
         let is_split = async {
-            while !storage.moves().iter().any(|m| m.child == Some(child) && m.state == MoveState::Done) {
+            while !storage.operations().iter().any(|m| m.child == Some(child) && m.state == OperationState::Done) {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
-        tokio::time::timeout(PATIENCE, is_split).await.expect("the split ends");
+        tokio::time::timeout(TIMEOUT, is_split).await.expect("timed out waiting for the split");
     }
 }
 
@@ -60,35 +61,35 @@ async fn start(
     role: &str,
     listener: TcpListener,
     join: &[String],
-    expect: Option<u32>,
-    [held, hangs]: [&watch::Sender<bool>; 2],
-) -> Node {
-    let door = PeerDoor::new(PeerSecurity::default());
+    bootstrap_expect: Option<u32>,
+    [metadata_paused, shard_1_blocked]: [&watch::Sender<bool>; 2],
+) -> TestNode {
+    let peer_server = PeerServer::new(PeerSecurity::default());
     let rpc = listener.local_addr().unwrap().to_string();
-    let answer = {
-        let (door, held, hangs) = (door.clone(), held.clone(), hangs.clone());
+    let handler = {
+        let (peer_server, metadata_paused, shard_1_blocked) = (peer_server.clone(), metadata_paused.clone(), shard_1_blocked.clone());
         move |request: http::Request<hyper::body::Incoming>| {
-            let (door, held, hangs) = (door.clone(), held.clone(), hangs.clone());
+            let (peer_server, metadata_paused, shard_1_blocked) = (peer_server.clone(), metadata_paused.clone(), shard_1_blocked.clone());
             async move {
                 let path = request.uri().path().to_owned();
                 if matches!(&*path, "/peer/v1/metadata/read" | "/peer/v1/metadata/decide") {
-                    held.send_replace(false);
+                    metadata_paused.send_replace(false);
                 }
                 if path == "/peer/v1/shards/1/write" {
-                    hangs.subscribe().wait_for(|hangs| !hangs).await.expect("this closure has a sender");
+                    shard_1_blocked.subscribe().wait_for(|shard_1_blocked| !shard_1_blocked).await.expect("this closure has a sender");
                 }
-                let answer = door.answer(request).await;
+                let response = peer_server.handle(request).await;
                 if path.starts_with("/peer/v1/metadata/after/") {
-                    held.subscribe().wait_for(|held| !held).await.expect("this closure has a sender");
+                    metadata_paused.subscribe().wait_for(|metadata_paused| !metadata_paused).await.expect("this closure has a sender");
                 }
-                answer
+                response
             }
         }
     };
     let (closing, closed) = watch::channel(false);
-    let knows_secret = door.clone();
+    let authenticator = peer_server.clone();
     tokio::spawn(async move {
-        serve::serve(listener, None, knows_secret, 100, answer, closed).await;
+        serve::serve(listener, None, authenticator, 100, handler, closed).await;
         drop(closing);
     });
     let peers = PeerOptions {
@@ -96,11 +97,11 @@ async fn start(
         http: role.to_owned(),
         rpc,
         join: join.to_vec(),
-        bootstrap_expect: expect,
+        bootstrap_expect: bootstrap_expect,
         replicas: None,
-        gone_after: cluster::GONE_AFTER,
-        kept_log_bytes: cluster::KEPT_LOG_BYTES,
-        door,
+        dead_node_timeout: cluster::DEFAULT_DEAD_NODE_TIMEOUT,
+        retained_log_bytes: cluster::DEFAULT_RETAINED_LOG_BYTES,
+        server: peer_server,
     };
-    Node::start_among(seed, Some(peers), |_| {}).await
+    TestNode::start_with_peers(seed, Some(peers), |_| {}).await
 }

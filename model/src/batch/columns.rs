@@ -1,16 +1,17 @@
-//! The columns of a batch: values of one type, one a row, and which rows have one.
+//! Column storage for a batch: typed values, one per row, and validity bitmaps.
 
 use smallvec::SmallVec;
 
 use crate::ids::ColumnId;
 use crate::schema::ColumnType;
 
-/// Numbers one after the other, the first eight in place: most requests bring few rows to a shard, and have ten columns.
+/// A vector of numbers that stores up to eight inline. Most requests have about ten columns but
+/// only a few rows per shard.
 pub type Numbers<T> = SmallVec<[T; 8]>;
-/// Bits, 64 a word.
+/// Bitmap storage, 64 bits per word.
 pub(super) type Words = SmallVec<[u64; 2]>;
 
-/// One bit per row.
+/// A bitmap with one bit per row.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Bitmap {
     words: Words,
@@ -18,30 +19,30 @@ pub struct Bitmap {
 }
 
 impl Bitmap {
-    /// `len` bits, all `value`.
+    /// Creates a bitmap of `len` bits, all set to `value`.
     pub fn filled(len: usize, value: bool) -> Bitmap {
         let mut bitmap = Bitmap::default();
         bitmap.extend(len, value);
         bitmap
     }
 
-    /// A bit for each of these.
-    pub fn of<T>(all: &[T], is_set: impl Fn(&T) -> bool) -> Bitmap {
-        let word = |some: &[T]| some.iter().rev().fold(0, |word, one| word << 1 | u64::from(is_set(one)));
-        Bitmap { words: all.chunks(64).map(word).collect(), len: all.len() }
+    /// Creates a bitmap with one bit per item, set where `is_set` returns true.
+    pub fn from_predicate<T>(items: &[T], is_set: impl Fn(&T) -> bool) -> Bitmap {
+        let word = |chunk: &[T]| chunk.iter().rev().fold(0, |word, item| word << 1 | u64::from(is_set(item)));
+        Bitmap { words: items.chunks(64).map(word).collect(), len: items.len() }
     }
 
-    /// Number of bits.
+    /// Returns the number of bits.
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether there is no bit.
+    /// Returns whether the bitmap has no bits.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// The bit of row `i`.
+    /// Returns the bit of row `i`.
     #[inline]
     pub fn get(&self, i: usize) -> bool {
         debug_assert!(i < self.len);
@@ -73,27 +74,27 @@ impl Bitmap {
         }
     }
 
-    /// Appends `n` bits, all `value`.
+    /// Appends `n` bits, all set to `value`.
     pub fn extend(&mut self, n: usize, value: bool) {
-        let mut left = n;
-        while left > 0 && !self.len.is_multiple_of(64) {
+        let mut remaining = n;
+        while remaining > 0 && !self.len.is_multiple_of(64) {
             self.push(value);
-            left -= 1;
+            remaining -= 1;
         }
-        self.words.resize(self.words.len() + left.div_ceil(64), if value { u64::MAX } else { 0 });
-        self.len += left;
-        self.clear_spare();
+        self.words.resize(self.words.len() + remaining.div_ceil(64), if value { u64::MAX } else { 0 });
+        self.len += remaining;
+        self.clear_unused_bits();
     }
 
     /// Appends the bits `start..end` of another bitmap.
     pub fn extend_range(&mut self, from: &Bitmap, start: usize, end: usize) {
         debug_assert!(start <= end && end <= from.len);
-        let mut at = start;
-        while at < end {
-            // As many bits as this bitmap's last word has room for, taken from the two words that they lie in.
-            let room = 64 - self.len % 64;
-            let n = room.min(end - at);
-            let (word, shift) = (at / 64, at % 64);
+        let mut pos = start;
+        while pos < end {
+            // Copy as many bits as fit in the last word of `self`. They may span two source words.
+            let free_bits = 64 - self.len % 64;
+            let n = free_bits.min(end - pos);
+            let (word, shift) = (pos / 64, pos % 64);
             let mut bits = from.words[word] >> shift;
             if shift + n > 64 {
                 bits |= from.words[word + 1] << (64 - shift);
@@ -101,28 +102,29 @@ impl Bitmap {
             if n < 64 {
                 bits &= (1 << n) - 1;
             }
-            if room == 64 {
+            if free_bits == 64 {
                 self.words.push(bits);
             } else {
                 let last = self.words.len() - 1;
-                self.words[last] |= bits << (64 - room);
+                self.words[last] |= bits << (64 - free_bits);
             }
             self.len += n;
-            at += n;
+            pos += n;
         }
     }
 
-    /// Number of bits that are set.
+    /// Returns the number of set bits.
     pub fn count(&self) -> usize {
         self.words.iter().map(|w| w.count_ones() as usize).sum()
     }
 
-    /// The bits as words, lowest bit first; bits past [`len`](Bitmap::len) are 0.
+    /// Returns the underlying words, least significant bit first. Bits past [`len`](Bitmap::len)
+    /// are 0.
     pub fn words(&self) -> &[u64] {
         &self.words
     }
 
-    /// Forgets all bits, keeps the memory.
+    /// Removes all bits, retaining the allocation.
     pub fn clear(&mut self) {
         self.words.clear();
         self.len = 0;
@@ -130,11 +132,11 @@ impl Bitmap {
 
     pub(super) fn from_words(words: Words, len: usize) -> Bitmap {
         let mut bitmap = Bitmap { words, len };
-        bitmap.clear_spare();
+        bitmap.clear_unused_bits();
         bitmap
     }
 
-    fn clear_spare(&mut self) {
+    fn clear_unused_bits(&mut self) {
         if !self.len.is_multiple_of(64)
             && let Some(last) = self.words.last_mut()
         {
@@ -143,30 +145,30 @@ impl Bitmap {
     }
 }
 
-/// Texts one after the other, and where each ends.
+/// A column of strings, stored as concatenated bytes and end offsets.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Strings {
-    /// All texts without gaps; UTF-8.
+    /// The concatenated strings, in UTF-8.
     pub bytes: Vec<u8>,
-    /// Where in `bytes` each text ends.
+    /// End offset of each string in `bytes`.
     pub ends: Vec<u32>,
 }
 
 impl Strings {
-    /// The text of row `i`.
+    /// Returns the string of row `i`.
     pub fn get(&self, i: usize) -> &str {
         let start = if i == 0 { 0 } else { self.ends[i - 1] as usize };
-        std::str::from_utf8(&self.bytes[start..self.ends[i] as usize]).expect("texts are checked when they enter")
+        std::str::from_utf8(&self.bytes[start..self.ends[i] as usize]).expect("strings are validated on insertion")
     }
 
-    /// Appends a text.
-    pub fn push(&mut self, text: &str) {
-        self.bytes.extend_from_slice(text.as_bytes());
+    /// Appends a string.
+    pub fn push(&mut self, value: &str) {
+        self.bytes.extend_from_slice(value.as_bytes());
         self.ends.push(self.bytes.len() as u32);
     }
 }
 
-/// The values of one field column; a row without a value has 0, false or the empty text in its place.
+/// The values of one field column. A null row holds a placeholder: 0, false or the empty string.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Values {
     /// 64-bit floats.
@@ -177,18 +179,18 @@ pub enum Values {
     U64(Numbers<u64>),
     /// Booleans.
     Bool(Bitmap),
-    /// Texts.
+    /// Strings.
     Str(Strings),
 }
 
 impl Values {
-    /// No values of this type yet.
+    /// Creates an empty column of the given type.
     pub fn new(kind: ColumnType) -> Values {
-        Values::with_room(kind, 0)
+        Values::with_capacity(kind, 0)
     }
 
-    /// No values of this type yet, and room for `rows`.
-    pub fn with_room(kind: ColumnType, rows: usize) -> Values {
+    /// Creates an empty column of the given type with capacity for `rows` rows.
+    pub fn with_capacity(kind: ColumnType, rows: usize) -> Values {
         match kind {
             ColumnType::F64 => Values::F64(Numbers::with_capacity(rows)),
             ColumnType::I64 => Values::I64(Numbers::with_capacity(rows)),
@@ -198,7 +200,7 @@ impl Values {
         }
     }
 
-    /// Their type.
+    /// Returns the column type.
     pub fn kind(&self) -> ColumnType {
         match self {
             Values::F64(_) => ColumnType::F64,
@@ -209,7 +211,7 @@ impl Values {
         }
     }
 
-    /// How many rows.
+    /// Returns the number of rows.
     #[inline]
     pub fn len(&self) -> usize {
         match self {
@@ -221,7 +223,7 @@ impl Values {
         }
     }
 
-    /// Whether there is no row.
+    /// Returns whether the column has no rows.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -240,7 +242,8 @@ impl Values {
         }
     }
 
-    /// Appends the rows `start..end` of `from`. Both have the same type. Gives how many bytes they take, a boolean one.
+    /// Appends the rows `start..end` of `from`, which must have the same type. Returns their size
+    /// in bytes, counting one byte per boolean.
     pub fn extend_range(&mut self, from: &Values, start: usize, end: usize) -> usize {
         match (self, from) {
             (Values::F64(to), Values::F64(from)) => append(to, &from[start..end]),
@@ -252,18 +255,18 @@ impl Values {
             }
             (Values::Str(to), Values::Str(from)) if start < end => {
                 let first = if start == 0 { 0 } else { from.ends[start - 1] };
-                let (texts, ends) = (&from.bytes[first as usize..from.ends[end - 1] as usize], &from.ends[start..end]);
+                let (bytes, ends) = (&from.bytes[first as usize..from.ends[end - 1] as usize], &from.ends[start..end]);
                 let base = to.bytes.len() as u32;
-                to.bytes.extend_from_slice(texts);
+                to.bytes.extend_from_slice(bytes);
                 to.ends.extend(ends.iter().map(|end| end - first + base));
-                size_of_val(texts) + size_of_val(ends)
+                size_of_val(bytes) + size_of_val(ends)
             }
             (Values::Str(_), Values::Str(_)) => 0,
-            _ => unreachable!("a column keeps its type"),
+            _ => unreachable!("column types must match"),
         }
     }
 
-    /// Appends the rows of `from` that `rows` lists. Both have the same type.
+    /// Appends the rows of `from` at the indices `rows`. Both columns must have the same type.
     pub fn extend_from(&mut self, from: &Values, rows: &[u32]) {
         match (self, from) {
             (Values::F64(to), Values::F64(from)) => to.extend(rows.iter().map(|&r| from[r as usize])),
@@ -278,12 +281,13 @@ impl Values {
                     to.ends.push(to.bytes.len() as u32);
                 }
             }
-            _ => unreachable!("a column keeps its type"),
+            _ => unreachable!("column types must match"),
         }
     }
 }
 
-/// Appends numbers and gives their bytes. A few are pushed sooner than they are copied.
+/// Appends `numbers` and returns their size in bytes. For a few elements, pushing is faster than a
+/// bulk copy.
 fn append<T: Copy>(to: &mut Numbers<T>, numbers: &[T]) -> usize {
     match numbers.len() {
         ..=8 => numbers.iter().for_each(|&number| to.push(number)),
@@ -292,19 +296,19 @@ fn append<T: Copy>(to: &mut Numbers<T>, numbers: &[T]) -> usize {
     size_of_val(numbers)
 }
 
-/// One field of a batch.
+/// One field column of a batch.
 #[derive(Clone, Debug, PartialEq)]
 pub struct FieldColumn {
-    /// Which column of the table.
+    /// Id of the column in its table.
     pub id: ColumnId,
     /// One value per row.
     pub values: Values,
-    /// Which rows have a value; `None` where all have.
+    /// Validity bitmap; `None` if no row is null.
     pub valid: Option<Bitmap>,
 }
 
 impl FieldColumn {
-    /// Whether row `i` has a value.
+    /// Returns whether row `i` is non-null.
     #[inline]
     pub fn is_valid(&self, i: usize) -> bool {
         self.valid.as_ref().is_none_or(|v| v.get(i))

@@ -1,4 +1,5 @@
-//! A batch as bytes, and back; drawn in the parent's header. Never panics on foreign bytes.
+//! Binary encoding of [`PointBatch`]. The layout is documented in the parent module. Decoding never
+//! panics on untrusted input.
 
 use super::{Bitmap, FieldColumn, MAX_ROWS, Numbers, PointBatch, Strings, Values};
 use crate::error::DecodeError;
@@ -6,7 +7,7 @@ use crate::ids::{ColumnId, TableId};
 use crate::schema::ColumnType;
 
 impl PointBatch {
-    /// About how many bytes [`encode`](PointBatch::encode) will write: never fewer than it does.
+    /// Returns an upper bound on the number of bytes that [`encode`](PointBatch::encode) writes.
     pub fn encoded_len_bound(&self) -> usize {
         let columns: usize = self
             .columns
@@ -23,7 +24,7 @@ impl PointBatch {
         32 + self.keys.len() + self.key_ends.len() * 4 + self.rows() * 12 + columns
     }
 
-    /// Appends the encoding drawn in the module's header.
+    /// Appends the encoded batch to `out`. See the module documentation for the layout.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let rows = self.rows();
         debug_assert!(rows > 0 && rows <= MAX_ROWS && self.row_series.len() == rows);
@@ -73,12 +74,12 @@ impl PointBatch {
                 Values::I64(v) => {
                     let min = v.iter().copied().min().unwrap_or(0);
                     let max = v.iter().copied().max().unwrap_or(0);
-                    put_narrow(out, min as u64, max.wrapping_sub(min) as u64, v, |x| x.wrapping_sub(min) as u64);
+                    put_narrow_integers(out, min as u64, max.wrapping_sub(min) as u64, v, |x| x.wrapping_sub(min) as u64);
                 }
                 Values::U64(v) => {
                     let min = v.iter().copied().min().unwrap_or(0);
                     let max = v.iter().copied().max().unwrap_or(0);
-                    put_narrow(out, min, max - min, v, |x| x - min);
+                    put_narrow_integers(out, min, max - min, v, |x| x - min);
                 }
                 Values::Bool(v) => put_fixed(out, v.words(), u64::to_le_bytes),
                 Values::Str(v) => {
@@ -90,9 +91,14 @@ impl PointBatch {
         }
     }
 
-    /// Reads one batch from the start of `bytes`; gives it and how many bytes it took. Never panics on foreign bytes.
+    /// Decodes one batch from the start of `bytes`, and returns it with the number of bytes
+    /// consumed.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`DecodeError`] if the input is truncated or malformed. Never panics.
     pub fn decode(bytes: &[u8]) -> Result<(PointBatch, usize), DecodeError> {
-        let mut r = Reader { bytes, at: 0 };
+        let mut r = Reader { bytes, offset: 0 };
         let table = TableId(r.u32("table")?);
         let schema_version = r.u32("schema version")?;
         let rows = r.u32("rows")? as usize;
@@ -101,29 +107,29 @@ impl PointBatch {
         let series_width = r.u8("series width")?;
         let time_width = r.u8("time width")?;
         if rows == 0 || rows > MAX_ROWS || series == 0 || series > rows {
-            return Err(r.fail("row count"));
+            return Err(r.error("row count"));
         }
         let key_bytes = r.u32("key bytes")? as usize;
         let key_ends: Numbers<u32> = r.u32s(series, "key ends")?;
         let keys = r.take(key_bytes, "keys")?.to_vec();
         if key_ends.windows(2).any(|w| w[0] > w[1]) || key_ends.last() != Some(&(key_bytes as u32)) {
-            return Err(r.fail("key ends"));
+            return Err(r.error("key ends"));
         }
         let row_series: Numbers<u32> = match series_width {
             0 if series == rows => (0..rows as u32).collect(),
             1 => r.take(rows, "row series")?.iter().map(|&b| u32::from(b)).collect(),
             2 => r.take(rows * 2, "row series")?.chunks_exact(2).map(|c| u32::from(u16::from_le_bytes([c[0], c[1]]))).collect(),
             4 => r.u32s(rows, "row series")?,
-            _ => return Err(r.fail("series width")),
+            _ => return Err(r.error("series width")),
         };
         if row_series.iter().any(|&s| s as usize >= series) {
-            return Err(r.fail("row series"));
+            return Err(r.error("row series"));
         }
         let min = r.u64("time")? as i64;
         let times: Numbers<i64> = match time_width {
             4 => r.take(rows * 4, "times")?.chunks_exact(4).map(|c| min.wrapping_add(i64::from(le_u32(c)))).collect(),
             8 => r.take(rows * 8, "times")?.chunks_exact(8).map(|c| min.wrapping_add(le_u64(c) as i64)).collect(),
-            _ => return Err(r.fail("time width")),
+            _ => return Err(r.error("time width")),
         };
         let mut batch =
             PointBatch { table, schema_version, keys, key_ends, row_series, times, columns: Vec::with_capacity(columns.min(1024)) };
@@ -131,24 +137,24 @@ impl PointBatch {
             let column = r.column(rows)?;
             batch.columns.push(column);
         }
-        Ok((batch, r.at))
+        Ok((batch, r.offset))
     }
 }
 
 struct Reader<'a> {
     bytes: &'a [u8],
-    at: usize,
+    offset: usize,
 }
 
 impl<'a> Reader<'a> {
-    fn fail(&self, what: &'static str) -> DecodeError {
-        DecodeError { what, at: self.at }
+    fn error(&self, what: &'static str) -> DecodeError {
+        DecodeError { element: what, offset: self.offset }
     }
 
     fn take(&mut self, n: usize, what: &'static str) -> Result<&'a [u8], DecodeError> {
-        let taken = self.at.checked_add(n).and_then(|end| self.bytes.get(self.at..end)).ok_or(self.fail(what))?;
-        self.at += n;
-        Ok(taken)
+        let bytes = self.offset.checked_add(n).and_then(|end| self.bytes.get(self.offset..end)).ok_or(self.error(what))?;
+        self.offset += n;
+        Ok(bytes)
     }
 
     fn u8(&mut self, what: &'static str) -> Result<u8, DecodeError> {
@@ -169,7 +175,7 @@ impl<'a> Reader<'a> {
     }
 
     fn u32s<C: FromIterator<u32>>(&mut self, n: usize, what: &'static str) -> Result<C, DecodeError> {
-        let bytes = self.take(n.checked_mul(4).ok_or(self.fail(what))?, what)?;
+        let bytes = self.take(n.checked_mul(4).ok_or(self.error(what))?, what)?;
         Ok(bytes.chunks_exact(4).map(le_u32).collect())
     }
 
@@ -178,7 +184,7 @@ impl<'a> Reader<'a> {
         Ok(Bitmap::from_words(words, rows))
     }
 
-    fn narrow(&mut self, rows: usize) -> Result<Numbers<u64>, DecodeError> {
+    fn narrow_integers(&mut self, rows: usize) -> Result<Numbers<u64>, DecodeError> {
         let width = self.u8("integer width")? as usize;
         let min = self.u64("integer minimum")?;
         let bytes = self.take(rows * width.min(8), "integers")?;
@@ -187,35 +193,35 @@ impl<'a> Reader<'a> {
             2 => bytes.chunks_exact(2).map(|c| min.wrapping_add(u64::from(u16::from_le_bytes([c[0], c[1]])))).collect(),
             4 => bytes.chunks_exact(4).map(|c| min.wrapping_add(u64::from(le_u32(c)))).collect(),
             8 => bytes.chunks_exact(8).map(|c| min.wrapping_add(le_u64(c))).collect(),
-            _ => return Err(self.fail("integer width")),
+            _ => return Err(self.error("integer width")),
         })
     }
 
     fn column(&mut self, rows: usize) -> Result<FieldColumn, DecodeError> {
         let id = ColumnId(self.u16("column id")?);
         let kind = self.u8("column type")?;
-        let kind = ColumnType::from_u8(kind).ok_or(self.fail("column type"))?;
+        let kind = ColumnType::from_u8(kind).ok_or(self.error("column type"))?;
         let valid = match self.u8("column flags")? {
             0 => None,
             1 => Some(self.bitmap(rows, "validity")?),
-            _ => return Err(self.fail("column flags")),
+            _ => return Err(self.error("column flags")),
         };
         let values = match kind {
             ColumnType::F64 => {
                 let bytes = self.take(rows * 8, "floats")?;
                 Values::F64(bytes.chunks_exact(8).map(|c| f64::from_bits(le_u64(c))).collect())
             }
-            ColumnType::I64 => Values::I64(self.narrow(rows)?.into_iter().map(|v| v as i64).collect()),
-            ColumnType::U64 => Values::U64(self.narrow(rows)?),
+            ColumnType::I64 => Values::I64(self.narrow_integers(rows)?.into_iter().map(|v| v as i64).collect()),
+            ColumnType::U64 => Values::U64(self.narrow_integers(rows)?),
             ColumnType::Bool => Values::Bool(self.bitmap(rows, "booleans")?),
             ColumnType::Str => {
                 let total = self.u32("text bytes")? as usize;
                 let ends: Vec<u32> = self.u32s(rows, "text ends")?;
                 let bytes = self.take(total, "text")?;
-                let text = std::str::from_utf8(bytes).map_err(|_| self.fail("text"))?;
-                let whole = ends.windows(2).all(|w| w[0] <= w[1]) && ends.last() == Some(&(total as u32));
-                if !whole || !ends.iter().all(|&e| text.is_char_boundary(e as usize)) {
-                    return Err(self.fail("text ends"));
+                let text = std::str::from_utf8(bytes).map_err(|_| self.error("text"))?;
+                let ends_are_valid = ends.windows(2).all(|w| w[0] <= w[1]) && ends.last() == Some(&(total as u32));
+                if !ends_are_valid || !ends.iter().all(|&e| text.is_char_boundary(e as usize)) {
+                    return Err(self.error("text ends"));
                 }
                 Values::Str(Strings { bytes: bytes.to_vec(), ends })
             }
@@ -236,13 +242,14 @@ fn put_u32(out: &mut Vec<u8>, value: u32) {
     out.extend_from_slice(&value.to_le_bytes());
 }
 
-/// Appends each value as `N` bytes. Their number is known, so room is made once and the loop is nothing but stores.
+/// Appends each value as `N` bytes. The length is known, so `out` reserves once and the loop
+/// compiles to plain stores.
 #[inline]
 fn put_fixed<T: Copy, const N: usize>(out: &mut Vec<u8>, values: &[T], bytes: impl Fn(T) -> [u8; N]) {
     out.extend(values.iter().flat_map(|&value| bytes(value)));
 }
 
-fn put_narrow<T: Copy>(out: &mut Vec<u8>, min: u64, span: u64, values: &[T], above: impl Fn(T) -> u64) {
+fn put_narrow_integers<T: Copy>(out: &mut Vec<u8>, min: u64, span: u64, values: &[T], delta: impl Fn(T) -> u64) {
     let width: u8 = match span {
         0..=0xff => 1,
         0x100..=0xffff => 2,
@@ -252,9 +259,9 @@ fn put_narrow<T: Copy>(out: &mut Vec<u8>, min: u64, span: u64, values: &[T], abo
     out.push(width);
     out.extend_from_slice(&min.to_le_bytes());
     match width {
-        1 => put_fixed(out, values, |v| [above(v) as u8]),
-        2 => put_fixed(out, values, |v| (above(v) as u16).to_le_bytes()),
-        4 => put_fixed(out, values, |v| (above(v) as u32).to_le_bytes()),
-        _ => put_fixed(out, values, |v| above(v).to_le_bytes()),
+        1 => put_fixed(out, values, |v| [delta(v) as u8]),
+        2 => put_fixed(out, values, |v| (delta(v) as u16).to_le_bytes()),
+        4 => put_fixed(out, values, |v| (delta(v) as u32).to_le_bytes()),
+        _ => put_fixed(out, values, |v| delta(v).to_le_bytes()),
     }
 }

@@ -1,4 +1,4 @@
-//! Batches keep what is put into them, as they are and as bytes.
+//! Tests for batch operations and encoding round trips.
 
 use proptest::prelude::*;
 
@@ -57,7 +57,7 @@ fn any_batch() -> impl Strategy<Value = PointBatch> {
 
 proptest! {
     #[test]
-    fn decode_gives_back_what_was_encoded(batch in any_batch(), tail in prop::collection::vec(any::<u8>(), 0..9)) {
+    fn encoding_round_trips(batch in any_batch(), tail in prop::collection::vec(any::<u8>(), 0..9)) {
         let mut bytes = Vec::new();
         batch.encode(&mut bytes);
         prop_assert!(bytes.len() <= batch.encoded_len_bound());
@@ -67,7 +67,7 @@ proptest! {
     }
 
     #[test]
-    fn a_range_appended_equals_its_rows_appended(
+    fn extend_range_matches_extend_from(
         values in (1usize..200).prop_flat_map(any_values),
         before in 0usize..70,
         cut in any::<(prop::sample::Index, prop::sample::Index)>(),
@@ -83,7 +83,7 @@ proptest! {
     }
 
     #[test]
-    fn a_cut_batch_is_an_error(batch in any_batch(), cut in any::<prop::sample::Index>()) {
+    fn truncated_batch_is_an_error(batch in any_batch(), cut in any::<prop::sample::Index>()) {
         let mut bytes = Vec::new();
         batch.encode(&mut bytes);
         bytes.truncate(cut.index(bytes.len()));
@@ -91,7 +91,7 @@ proptest! {
     }
 
     #[test]
-    fn damaged_bytes_never_panic(batch in any_batch(), at in any::<prop::sample::Index>(), byte in any::<u8>()) {
+    fn corrupt_bytes_never_panic(batch in any_batch(), at in any::<prop::sample::Index>(), byte in any::<u8>()) {
         let mut bytes = Vec::new();
         batch.encode(&mut bytes);
         let at = at.index(bytes.len());
@@ -100,13 +100,13 @@ proptest! {
     }
 
     #[test]
-    fn parts_hold_every_row_once(batch in any_batch()) {
+    fn split_keeps_every_row_exactly_once(batch in any_batch()) {
         let owners: Vec<u32> = (0..batch.series() as u32).map(|s| s % 3).collect();
         let parts = batch.split(&owners);
         prop_assert_eq!(parts.iter().map(|(_, part)| part.rows()).sum::<usize>(), batch.rows());
         for (owner, part) in &parts {
-            let of_owner = |row: &usize| owners[batch.row_series[*row] as usize] == *owner;
-            for (new, old) in (0..batch.rows()).filter(of_owner).enumerate() {
+            let belongs_to_owner = |row: &usize| owners[batch.row_series[*row] as usize] == *owner;
+            for (new, old) in (0..batch.rows()).filter(belongs_to_owner).enumerate() {
                 prop_assert_eq!(part.times[new], batch.times[old]);
                 prop_assert_eq!(part.key(part.row_series[new] as usize), batch.key(batch.row_series[old] as usize));
             }
@@ -115,26 +115,26 @@ proptest! {
             let (decoded, _) = PointBatch::decode(&bytes).unwrap();
             prop_assert_eq!(&decoded, part);
         }
-        let whole = batch.slice(0, batch.rows());
-        prop_assert_eq!(&whole.times, &batch.times);
+        let full_slice = batch.slice(0, batch.rows());
+        prop_assert_eq!(&full_slice.times, &batch.times);
     }
 }
 
 #[test]
-fn what_does_not_fit_its_table_is_refused() {
+fn validation_rejects_bad_keys_and_column_types() {
     let mut table = TableSchema::new(TableId(3), DatabaseId(1), "phone".into());
     table.add(&NewColumn { name: "battery".into(), field: Some(ColumnType::F64) }, "device_id", 10).unwrap();
     let mut batch = PointBatch::new(TableId(3), 2);
     batch.push_series(SeriesKey::new([Some("p1")]).as_bytes());
     (batch.row_series, batch.times) = (vec![0].into(), vec![1].into());
     batch.columns.push(FieldColumn { id: ColumnId(1), values: Values::F64([0.5].into_iter().collect()), valid: None });
-    // One that this node has not heard of yet.
+    // A column that is not yet in this node's schema.
     batch.columns.push(FieldColumn { id: ColumnId(2), values: Values::I64([1].into_iter().collect()), valid: None });
-    assert_eq!(batch.check(&table), Ok(()));
-    let mut torn = batch.clone();
-    torn.keys.pop();
-    torn.key_ends = vec![torn.keys.len() as u32].into();
-    assert!(torn.check(&table).is_err());
+    assert_eq!(batch.validate(&table), Ok(()));
+    let mut truncated = batch.clone();
+    truncated.keys.pop();
+    truncated.key_ends = vec![truncated.keys.len() as u32].into();
+    assert!(truncated.validate(&table).is_err());
     batch.columns[0].values = Values::I64([1].into_iter().collect());
-    assert!(batch.check(&table).is_err());
+    assert!(batch.validate(&table).is_err());
 }

@@ -1,4 +1,5 @@
-//! The statements that are ours and not DataFusion's: what was said. Having it done is `carry_out`.
+//! Parser for the administrative statements that alluvium handles itself rather than DataFusion.
+//! `statement::execute` runs them.
 //!
 //! ```text
 //! FLUSH [TABLE t]                          COMPACT [TABLE t]
@@ -9,7 +10,8 @@
 //! SHOW DATABASES | TABLES [FROM d] | COLUMNS FROM [d.]t | QUERIES
 //! ```
 //!
-//! SHOW becomes a query on the system tables. What a later version will understand is told apart from what none will.
+//! `SHOW` is rewritten into a query on the system tables. Statements planned for a later version
+//! fail with a different error than statements that will never be supported.
 
 pub(crate) mod carry_out;
 
@@ -20,18 +22,18 @@ use model::Catalog;
 use model::schema::DEFAULT_DATABASE;
 
 use crate::catalog::{SYSTEM, is_readable};
-use crate::error::{Error, Place};
-use crate::run::allowed::refuse;
+use crate::error::{Error, SqlPosition};
+use crate::run::allowed::not_allowed_error;
 use crate::{Result, system_tables};
 
-/// A table by name, perhaps of another database than the request's.
+/// A table name, optionally qualified with a database other than the request's.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct TableName {
     pub database: Option<String>,
     pub table: String,
 }
 
-/// One statement of ours.
+/// A parsed administrative statement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Command {
     Flush {
@@ -61,63 +63,69 @@ pub(crate) enum Command {
     KillQuery {
         id: u64,
     },
-    /// A question in other words, and what must be there for it to have an answer.
+    /// A `SHOW` statement rewritten as a query, and the object that must exist for it to succeed.
     Show {
         sql: String,
-        of: Option<Shown>,
+        target: Option<ShowTarget>,
     },
 }
 
-/// What a `SHOW` asks about.
+/// The database or table that a `SHOW` statement refers to.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Shown {
+pub(crate) struct ShowTarget {
     pub database: String,
-    /// One of its tables; `None`: all of them.
+    /// A table of the database; `None` for all tables.
     pub table: Option<String>,
 }
 
-impl Shown {
-    /// Refuses what is not there in the words in which any other question about it is refused.
-    pub(crate) fn check(&self, catalog: &Catalog) -> Result<()> {
-        let Shown { database, table } = self;
-        let has = |table: &str| match database.as_str() {
+impl ShowTarget {
+    /// Checks that the target exists, and fails with the same error as a regular query would.
+    pub(crate) fn ensure_exists(&self, catalog: &Catalog) -> Result<()> {
+        let ShowTarget { database, table } = self;
+        let has_table = |table: &str| match database.as_str() {
             SYSTEM => system_tables::NAMES.contains(&table),
             INFORMATION_SCHEMA => INFORMATION_SCHEMA_TABLES.contains(&table),
             _ => catalog.database(database).is_some_and(|database| database.tables.contains_key(table)),
         };
         if let Some(table) = table
-            && !has(table)
+            && !has_table(table)
         {
             return Err(Error::sql(format!("table '{database}.{table}' not found")));
         }
         match is_readable(catalog, database) {
             true => Ok(()),
-            false => Err(Error::NoDatabase { name: database.clone() }),
+            false => Err(Error::DatabaseNotFound { name: database.clone() }),
         }
     }
 }
 
 impl Command {
-    /// What its sender must be allowed to do, with which database: the one named, else `database`. Databases come into
-    /// being by writing, so making one is writing too; what takes rows away is an admin's. `only`: the one database that the sender
-    /// may touch, if it is not all; upkeep without a table is meant for that one where the request names no other.
-    pub(crate) fn needs<'a>(&'a self, database: &'a str, only: Option<&'a str>) -> (Permission, Option<&'a str>) {
-        let of = |table: &'a TableName| table.database.as_deref().unwrap_or(database);
+    /// Returns the permission that the command requires and the database that it applies to: the
+    /// named one, or else `database`.
+    ///
+    /// Writes create databases implicitly, so `CREATE DATABASE` only needs write permission.
+    /// Commands that remove rows need admin permission. `only_database` is set if the token is
+    /// restricted to one database; `FLUSH` and `COMPACT` without a table apply to that database
+    /// unless the request names another.
+    pub(crate) fn required_permission<'a>(&'a self, database: &'a str, only_database: Option<&'a str>) -> (Permission, Option<&'a str>) {
+        let database_of = |table: &'a TableName| table.database.as_deref().unwrap_or(database);
         match self {
             Command::Flush { table: None } | Command::Compact { table: None } if database == DEFAULT_DATABASE => {
-                (Permission::Write, Some(only.unwrap_or(database)))
+                (Permission::Write, Some(only_database.unwrap_or(database)))
             }
-            Command::Flush { table } | Command::Compact { table } => (Permission::Write, Some(table.as_ref().map_or(database, of))),
+            Command::Flush { table } | Command::Compact { table } => {
+                (Permission::Write, Some(table.as_ref().map_or(database, database_of)))
+            }
             Command::CreateDatabase { name, .. } => (Permission::Write, Some(name)),
             Command::DropDatabase { name, .. } => (Permission::Admin, Some(name)),
-            Command::DropTable { name, .. } => (Permission::Admin, Some(of(name))),
+            Command::DropTable { name, .. } => (Permission::Admin, Some(database_of(name))),
             Command::SetRetention { database, .. } => (Permission::Admin, Some(database)),
             Command::KillQuery { .. } => (Permission::Admin, None),
             Command::Show { .. } => (Permission::Read, Some(database)),
         }
     }
 
-    /// Its first words, for messages.
+    /// Returns the command's leading keywords, for error messages.
     pub(crate) fn name(&self) -> &'static str {
         match self {
             Command::Flush { .. } => "FLUSH",
@@ -132,79 +140,88 @@ impl Command {
     }
 }
 
-/// Whether the text begins with a command that takes as long as there is to do.
-pub(crate) fn is_upkeep(sql: &str) -> bool {
+/// Returns whether `sql` starts with `FLUSH` or `COMPACT`, whose duration depends on the amount of
+/// pending work.
+pub(crate) fn is_maintenance(sql: &str) -> bool {
     let word = sql.trim_start().split(|c: char| !c.is_ascii_alphabetic()).next().unwrap_or_default();
     ["FLUSH", "COMPACT"].iter().any(|name| word.eq_ignore_ascii_case(name))
 }
 
-/// Whether the text begins with `SHOW QUERIES` or `KILL QUERY`, which are asked when there are too many queries.
-pub(crate) fn is_remedy(sql: &str) -> bool {
+/// Returns whether `sql` starts with `SHOW QUERIES` or `KILL QUERY`. Administrators need both when
+/// the concurrency limit is reached.
+pub(crate) fn is_query_management(sql: &str) -> bool {
     let mut words = sql.split_ascii_whitespace().map(|word| word.trim_end_matches(';'));
-    let said = [words.next(), words.next()].map(Option::unwrap_or_default);
+    let leading_words = [words.next(), words.next()].map(Option::unwrap_or_default);
     [["SHOW", "QUERIES"], ["KILL", "QUERY"]]
         .iter()
-        .any(|remedy| remedy.iter().zip(said).all(|(word, said)| said.eq_ignore_ascii_case(word)))
+        .any(|keywords| keywords.iter().zip(leading_words).all(|(word, actual)| actual.eq_ignore_ascii_case(word)))
 }
 
-/// The command that the tokens say; `None` where they are for DataFusion.
+/// Parses `tokens` as an administrative statement. Returns `None` if the statement is for
+/// DataFusion.
 pub(crate) fn parse(tokens: &[TokenWithSpan], database: &str) -> Result<Option<Command>> {
-    let mut words = Words { tokens, at: 0 };
-    let Some(first) = words.next_word() else { return Ok(None) };
+    let mut cursor = TokenCursor { tokens, position: 0 };
+    let Some(first) = cursor.next_word() else { return Ok(None) };
     let command = match first.as_str() {
-        "FLUSH" => Command::Flush { table: words.perhaps_table()? },
-        "COMPACT" => Command::Compact { table: words.perhaps_table()? },
-        "CREATE" if words.take("DATABASE") => {
-            let if_not_exists = words.take("IF") && words.demand("NOT")? && words.demand("EXISTS")?;
-            let name = words.name("the database's name")?;
-            let (routing_tag, retention_ns) = words.database_options()?;
+        "FLUSH" => Command::Flush { table: cursor.parse_optional_table()? },
+        "COMPACT" => Command::Compact { table: cursor.parse_optional_table()? },
+        "CREATE" if cursor.consume_keyword("DATABASE") => {
+            let if_not_exists = cursor.consume_keyword("IF") && cursor.expect_keyword("NOT")? && cursor.expect_keyword("EXISTS")?;
+            let name = cursor.parse_identifier("a database name")?;
+            let (routing_tag, retention_ns) = cursor.parse_database_options()?;
             Command::CreateDatabase { name, if_not_exists, routing_tag, retention_ns }
         }
-        "DROP" if words.take("DATABASE") => {
-            let if_exists = words.take("IF") && words.demand("EXISTS")?;
-            Command::DropDatabase { name: words.name("the database's name")?, if_exists }
+        "DROP" if cursor.consume_keyword("DATABASE") => {
+            let if_exists = cursor.consume_keyword("IF") && cursor.expect_keyword("EXISTS")?;
+            Command::DropDatabase { name: cursor.parse_identifier("a database name")?, if_exists }
         }
-        "DROP" if words.take("TABLE") => {
-            let if_exists = words.take("IF") && words.demand("EXISTS")?;
-            Command::DropTable { name: words.table_name()?, if_exists }
+        "DROP" if cursor.consume_keyword("TABLE") => {
+            let if_exists = cursor.consume_keyword("IF") && cursor.expect_keyword("EXISTS")?;
+            Command::DropTable { name: cursor.parse_table_name()?, if_exists }
         }
-        "ALTER" if words.take("DATABASE") => {
-            let database = words.name("the database's name")?;
-            words.demand("SET")?;
-            words.demand("RETENTION")?;
-            words.demand_token(&Token::Eq)?;
-            Command::SetRetention { database, retention_ns: words.retention()? }
+        "ALTER" if cursor.consume_keyword("DATABASE") => {
+            let database = cursor.parse_identifier("a database name")?;
+            cursor.expect_keyword("SET")?;
+            cursor.expect_keyword("RETENTION")?;
+            cursor.expect_token(&Token::Eq)?;
+            Command::SetRetention { database, retention_ns: cursor.parse_retention()? }
         }
         "KILL" => {
-            words.demand("QUERY")?;
-            let at = words.at;
-            let Some(id) = words.literal().and_then(|n| n.parse().ok()) else {
-                words.at = at;
-                return Err(words.wrong("the query's number (see system.queries)"));
+            cursor.expect_keyword("QUERY")?;
+            let start = cursor.position;
+            let Some(id) = cursor.parse_literal().and_then(|n| n.parse().ok()) else {
+                cursor.position = start;
+                return Err(cursor.expected_error("a query id (see system.queries)"));
             };
             Command::KillQuery { id }
         }
-        "SHOW" if words.take("DATABASES") => show("SELECT database FROM system.databases ORDER BY database".to_owned(), None),
-        "SHOW" if words.take("QUERIES") => show("SELECT * FROM system.queries ORDER BY query_id".to_owned(), None),
-        "SHOW" if words.take("TABLES") => {
-            let of = if words.take("FROM") || words.take("IN") { words.name("the database's name")? } else { database.to_owned() };
-            let sql = match of.as_str() {
-                SYSTEM | INFORMATION_SCHEMA => {
-                    format!("SELECT table_name AS \"table\" FROM information_schema.tables WHERE table_schema = '{of}' ORDER BY 1")
-                }
-                _ => format!("SELECT \"table\" FROM system.tables WHERE database = {} ORDER BY \"table\"", quoted(&of)),
+        "SHOW" if cursor.consume_keyword("DATABASES") => show("SELECT database FROM system.databases ORDER BY database".to_owned(), None),
+        "SHOW" if cursor.consume_keyword("QUERIES") => show("SELECT * FROM system.queries ORDER BY query_id".to_owned(), None),
+        "SHOW" if cursor.consume_keyword("TABLES") => {
+            let target_database = if cursor.consume_keyword("FROM") || cursor.consume_keyword("IN") {
+                cursor.parse_identifier("a database name")?
+            } else {
+                database.to_owned()
             };
-            show(sql, Some(Shown { database: of, table: None }))
+            let sql = match target_database.as_str() {
+                SYSTEM | INFORMATION_SCHEMA => {
+                    format!(
+                        "SELECT table_name AS \"table\" FROM information_schema.tables WHERE table_schema = '{target_database}' ORDER BY 1"
+                    )
+                }
+                _ => format!("SELECT \"table\" FROM system.tables WHERE database = {} ORDER BY \"table\"", quote_string(&target_database)),
+            };
+            show(sql, Some(ShowTarget { database: target_database, table: None }))
         }
-        "SHOW" if words.take("COLUMNS") => {
-            if !words.take("FROM") {
-                words.demand("IN")?;
+        "SHOW" if cursor.consume_keyword("COLUMNS") => {
+            if !cursor.consume_keyword("FROM") {
+                cursor.expect_keyword("IN")?;
             }
-            let name = words.table_name()?;
-            let of = name.database.unwrap_or_else(|| database.to_owned());
-            let table = quoted(&name.table);
-            let sql = match of.as_str() {
-                // It does not tell of its own columns.
+            let name = cursor.parse_table_name()?;
+            let target_database = name.database.unwrap_or_else(|| database.to_owned());
+            let table = quote_string(&name.table);
+            let sql = match target_database.as_str() {
+                // `information_schema` does not list its own columns.
                 INFORMATION_SCHEMA => format!("DESCRIBE information_schema.\"{}\"", name.table.replace('"', "\"\"")),
                 SYSTEM => format!(
                     "SELECT column_name AS \"column\", 'field' AS kind, data_type AS type FROM information_schema.columns \
@@ -212,186 +229,186 @@ pub(crate) fn parse(tokens: &[TokenWithSpan], database: &str) -> Result<Option<C
                 ),
                 _ => format!(
                     "SELECT \"column\", kind, type FROM system.columns WHERE database = {} AND \"table\" = {table} ORDER BY position",
-                    quoted(&of)
+                    quote_string(&target_database)
                 ),
             };
-            show(sql, Some(Shown { database: of, table: Some(name.table) }))
+            show(sql, Some(ShowTarget { database: target_database, table: Some(name.table) }))
         }
         "EXPLAIN" => {
-            let _ = words.take("ANALYZE");
-            let _ = words.take("VERBOSE");
-            // DataFusion would tell what MySQL can flush.
-            return match ["FLUSH", "COMPACT", "KILL"].into_iter().find(|command| words.is_next(command)) {
-                Some(command) => Err(words.wrong(&format!("a question: {command} has no plan"))),
+            let _ = cursor.consume_keyword("ANALYZE");
+            let _ = cursor.consume_keyword("VERBOSE");
+            // DataFusion's error would list the objects that MySQL can flush.
+            return match ["FLUSH", "COMPACT", "KILL"].into_iter().find(|command| cursor.peek_keyword(command)) {
+                Some(command) => Err(cursor.expected_error(&format!("a query ({command} has no plan)"))),
                 None => Ok(None),
             };
         }
-        "DELETE" => return Err(Error::NotYet { what: "DELETE".to_owned() }),
-        "ERASE" => return Err(Error::NotYet { what: "ERASE DEVICE".to_owned() }),
-        "ALTER" if words.take("TABLE") => return Err(Error::NotYet { what: "ALTER TABLE".to_owned() }),
+        "DELETE" => return Err(Error::NotImplemented { feature: "DELETE".to_owned() }),
+        "ERASE" => return Err(Error::NotImplemented { feature: "ERASE DEVICE".to_owned() }),
+        "ALTER" if cursor.consume_keyword("TABLE") => return Err(Error::NotImplemented { feature: "ALTER TABLE".to_owned() }),
         "CREATE" | "DROP" | "ALTER" | "INSERT" | "UPDATE" | "MERGE" | "REPLACE" | "TRUNCATE" | "COPY" | "SET" | "RESET" | "PREPARE"
         | "EXECUTE" | "DEALLOCATE" | "BEGIN" | "START" | "COMMIT" | "ROLLBACK" | "GRANT" | "REVOKE" | "USE" | "LOAD" | "ATTACH"
-        | "VACUUM" | "ANALYZE" | "CALL" | "IMPORT" | "EXPORT" | "LOCK" | "UNLOAD" | "DECLARE" => return Err(refuse(&first)),
+        | "VACUUM" | "ANALYZE" | "CALL" | "IMPORT" | "EXPORT" | "LOCK" | "UNLOAD" | "DECLARE" => return Err(not_allowed_error(&first)),
         _ => return Ok(None),
     };
-    words.end()?;
+    cursor.expect_end()?;
     Ok(Some(command))
 }
 
-fn show(sql: String, of: Option<Shown>) -> Command {
-    Command::Show { sql, of }
+fn show(sql: String, target: Option<ShowTarget>) -> Command {
+    Command::Show { sql, target }
 }
 
-fn quoted(text: &str) -> String {
+fn quote_string(text: &str) -> String {
     format!("'{}'", text.replace('\'', "''"))
 }
 
-/// The tokens, read one by one.
-struct Words<'a> {
+/// A cursor over the tokens of a statement.
+struct TokenCursor<'a> {
     tokens: &'a [TokenWithSpan],
-    at: usize,
+    position: usize,
 }
 
-impl Words<'_> {
+impl TokenCursor<'_> {
     fn peek(&self) -> Option<&Token> {
-        self.tokens.get(self.at).map(|t| &t.token).filter(|t| **t != Token::EOF)
+        self.tokens.get(self.position).map(|t| &t.token).filter(|t| **t != Token::EOF)
     }
 
-    /// The next token as an upper case word.
+    /// Consumes the next token if it is an unquoted word, and returns it in upper case.
     fn next_word(&mut self) -> Option<String> {
         match self.peek() {
             Some(Token::Word(word)) if word.quote_style.is_none() => {
                 let word = word.value.to_ascii_uppercase();
-                self.at += 1;
+                self.position += 1;
                 Some(word)
             }
             _ => None,
         }
     }
 
-    fn is_next(&self, word: &str) -> bool {
+    fn peek_keyword(&self, word: &str) -> bool {
         matches!(self.peek(), Some(Token::Word(w)) if w.quote_style.is_none() && w.value.eq_ignore_ascii_case(word))
     }
 
-    fn take(&mut self, word: &str) -> bool {
-        let found = self.is_next(word);
-        self.at += usize::from(found);
-        found
+    fn consume_keyword(&mut self, word: &str) -> bool {
+        let matched = self.peek_keyword(word);
+        self.position += usize::from(matched);
+        matched
     }
 
-    fn take_token(&mut self, token: &Token) -> bool {
-        let found = self.peek() == Some(token);
-        self.at += usize::from(found);
-        found
+    fn consume_token(&mut self, token: &Token) -> bool {
+        let matched = self.peek() == Some(token);
+        self.position += usize::from(matched);
+        matched
     }
 
-    fn demand(&mut self, word: &str) -> Result<bool> {
-        match self.take(word) {
+    fn expect_keyword(&mut self, word: &str) -> Result<bool> {
+        match self.consume_keyword(word) {
             true => Ok(true),
-            false => Err(self.wrong(word)),
+            false => Err(self.expected_error(word)),
         }
     }
 
-    fn demand_token(&mut self, token: &Token) -> Result<()> {
-        match self.take_token(token) {
+    fn expect_token(&mut self, token: &Token) -> Result<()> {
+        match self.consume_token(token) {
             true => Ok(()),
-            false => Err(self.wrong(&token.to_string())),
+            false => Err(self.expected_error(&token.to_string())),
         }
     }
 
-    /// A name as written, or between double quotes.
-    fn name(&mut self, what: &str) -> Result<String> {
+    /// Parses a bare or double-quoted identifier.
+    fn parse_identifier(&mut self, expected: &str) -> Result<String> {
         match self.peek() {
             Some(Token::Word(word)) => {
                 let name = word.value.clone();
-                self.at += 1;
+                self.position += 1;
                 Ok(name)
             }
-            _ => Err(self.wrong(what)),
+            _ => Err(self.expected_error(expected)),
         }
     }
 
-    fn table_name(&mut self) -> Result<TableName> {
-        let first = self.name("the table's name")?;
-        match self.take_token(&Token::Period) {
-            true => Ok(TableName { database: Some(first), table: self.name("the table's name")? }),
+    fn parse_table_name(&mut self) -> Result<TableName> {
+        let first = self.parse_identifier("a table name")?;
+        match self.consume_token(&Token::Period) {
+            true => Ok(TableName { database: Some(first), table: self.parse_identifier("a table name")? }),
             false => Ok(TableName { database: None, table: first }),
         }
     }
 
-    fn perhaps_table(&mut self) -> Result<Option<TableName>> {
-        match self.take("TABLE") {
-            true => self.table_name().map(Some),
+    fn parse_optional_table(&mut self) -> Result<Option<TableName>> {
+        match self.consume_keyword("TABLE") {
+            true => self.parse_table_name().map(Some),
             false => Ok(None),
         }
     }
 
-    /// A string or a number.
-    fn literal(&mut self) -> Option<String> {
+    /// Parses a string or number literal.
+    fn parse_literal(&mut self) -> Option<String> {
         let text = match self.peek() {
             Some(Token::SingleQuotedString(text) | Token::Number(text, _)) => text.clone(),
             _ => return None,
         };
-        self.at += 1;
+        self.position += 1;
         Some(text)
     }
 
-    /// `WITH (routing_tag = 'x', retention = '90d')`.
-    fn database_options(&mut self) -> Result<(Option<String>, Option<i64>)> {
+    /// Parses an optional `WITH (routing_tag = 'x', retention = '90d')` clause.
+    fn parse_database_options(&mut self) -> Result<(Option<String>, Option<i64>)> {
         let (mut routing_tag, mut retention) = (None, None);
-        if !self.take("WITH") {
+        if !self.consume_keyword("WITH") {
             return Ok((None, None));
         }
-        self.demand_token(&Token::LParen)?;
+        self.expect_token(&Token::LParen)?;
         loop {
-            let option = self.name("routing_tag or retention")?;
-            self.demand_token(&Token::Eq)?;
+            let option = self.parse_identifier("routing_tag or retention")?;
+            self.expect_token(&Token::Eq)?;
             match option.to_ascii_lowercase().as_str() {
-                "routing_tag" => routing_tag = Some(self.literal().ok_or_else(|| self.wrong("the tag's name as a string"))?),
-                "retention" => retention = self.retention()?,
+                "routing_tag" => routing_tag = Some(self.parse_literal().ok_or_else(|| self.expected_error("a tag name as a string"))?),
+                "retention" => retention = self.parse_retention()?,
                 _ => {
-                    self.at -= 2;
-                    return Err(self.wrong("routing_tag or retention"));
+                    self.position -= 2;
+                    return Err(self.expected_error("routing_tag or retention"));
                 }
             }
-            if !self.take_token(&Token::Comma) {
+            if !self.consume_token(&Token::Comma) {
                 break;
             }
         }
-        self.demand_token(&Token::RParen)?;
+        self.expect_token(&Token::RParen)?;
         Ok((routing_tag, retention))
     }
 
-    /// A span of time as a string, or `none`, `NULL`, `'none'` for ever.
-    fn retention(&mut self) -> Result<Option<i64>> {
-        const WHAT: &str = "a span of time such as '90d', or none";
-        if self.take("none") || self.take("null") {
+    /// Parses a retention period in nanoseconds. `none`, `NULL` and `'none'` mean unlimited.
+    fn parse_retention(&mut self) -> Result<Option<i64>> {
+        const EXPECTED: &str = "a duration such as '90d', or none";
+        if self.consume_keyword("none") || self.consume_keyword("null") {
             return Ok(None);
         }
-        let text = self.literal().ok_or_else(|| self.wrong(WHAT))?;
+        let text = self.parse_literal().ok_or_else(|| self.expected_error(EXPECTED))?;
         if matches!(text.to_ascii_lowercase().as_str(), "none" | "inf" | "infinite") {
             return Ok(None);
         }
-        let span = crate::functions::time_bucket::nanoseconds(&text);
-        self.at -= 1;
-        let span = span.ok_or_else(|| self.wrong(WHAT))?;
-        self.at += 1;
-        Ok(Some(span))
+        let duration_ns = crate::functions::time_bucket::parse_duration_nanos(&text);
+        self.position -= 1;
+        let duration_ns = duration_ns.ok_or_else(|| self.expected_error(EXPECTED))?;
+        self.position += 1;
+        Ok(Some(duration_ns))
     }
 
-    fn end(&mut self) -> Result<()> {
-        while self.take_token(&Token::SemiColon) {}
+    fn expect_end(&mut self) -> Result<()> {
+        while self.consume_token(&Token::SemiColon) {}
         match self.peek() {
             None => Ok(()),
-            Some(_) => Err(self.wrong("the end of the statement")),
+            Some(_) => Err(self.expected_error("the end of the statement")),
         }
     }
 
-    fn wrong(&self, expected: &str) -> Error {
+    fn expected_error(&self, expected: &str) -> Error {
         let found = self.peek().map_or("the end".to_owned(), ToString::to_string);
-        let here = self.tokens.get(self.at).map(|t| t.span.start).or(self.tokens.last().map(|t| t.span.end));
-        let place = here.map(|at| Place { line: at.line, column: at.column });
-        Error::Sql { message: format!("expected {expected}, found {found}"), place }
+        let location = self.tokens.get(self.position).map(|t| t.span.start).or(self.tokens.last().map(|t| t.span.end));
+        let position = location.map(|at| SqlPosition { line: at.line, column: at.column });
+        Error::Sql { message: format!("expected {expected}, found {found}"), position }
     }
 }
 
@@ -402,8 +419,8 @@ mod tests {
 
     const DAY: i64 = 86_400_000_000_000;
 
-    fn said(sql: &str) -> Result<Option<Command>> {
-        parse(&limits::tokens(sql, 1 << 20)?, "home")
+    fn parse_sql(sql: &str) -> Result<Option<Command>> {
+        parse(&limits::tokenize(sql, 1 << 20)?, "home")
     }
 
     fn table(database: Option<&str>, table: &str) -> TableName {
@@ -411,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_are_understood_in_any_case_and_names_keep_theirs() {
+    fn keywords_are_case_insensitive_and_names_preserve_case() {
         let create = |if_not_exists, tag: Option<&str>, retention_ns| Command::CreateDatabase {
             name: "Home".to_owned(),
             if_not_exists,
@@ -431,13 +448,13 @@ mod tests {
             ("ALTER DATABASE x SET retention = none", Command::SetRetention { database: "x".to_owned(), retention_ns: None }),
             ("-- a remark\nKILL QUERY 7", Command::KillQuery { id: 7 }),
         ] {
-            assert_eq!(said(sql).unwrap(), Some(command), "{sql}");
+            assert_eq!(parse_sql(sql).unwrap(), Some(command), "{sql}");
         }
     }
 
     #[test]
-    fn upkeep_without_a_table_is_meant_for_what_its_sender_may_write_to() {
-        for (sql, database, only, needed) in [
+    fn maintenance_without_a_table_targets_the_token_database() {
+        for (sql, database, only_database, expected) in [
             ("FLUSH", DEFAULT_DATABASE, Some("home"), "home"),
             ("COMPACT", DEFAULT_DATABASE, Some("home"), "home"),
             ("FLUSH", DEFAULT_DATABASE, None, DEFAULT_DATABASE),
@@ -445,23 +462,23 @@ mod tests {
             ("FLUSH TABLE t", DEFAULT_DATABASE, Some("home"), DEFAULT_DATABASE),
             ("COMPACT TABLE other.t", DEFAULT_DATABASE, Some("home"), "other"),
         ] {
-            let command = said(sql).unwrap().unwrap();
-            assert_eq!(command.needs(database, only), (Permission::Write, Some(needed)), "{sql} in {database}");
+            let command = parse_sql(sql).unwrap().unwrap();
+            assert_eq!(command.required_permission(database, only_database), (Permission::Write, Some(expected)), "{sql} in {database}");
         }
     }
 
     #[test]
-    fn what_helps_against_too_many_queries_is_known_before_it_is_read() {
+    fn query_management_is_detected_before_parsing() {
         for sql in ["SHOW QUERIES", "show queries;", " kill\nquery 7"] {
-            assert!(is_remedy(sql), "{sql}");
+            assert!(is_query_management(sql), "{sql}");
         }
         for sql in ["", "KILL", "SHOW TABLES", "SELECT * FROM system.queries", "QUERY KILL"] {
-            assert!(!is_remedy(sql), "{sql}");
+            assert!(!is_query_management(sql), "{sql}");
         }
     }
 
     #[test]
-    fn questions_are_left_to_the_engine() {
+    fn queries_are_left_to_datafusion() {
         for sql in [
             "SELECT 1",
             "WITH a AS (SELECT 1) SELECT * FROM a",
@@ -474,12 +491,12 @@ mod tests {
             "",
             "DESCRIBE x",
         ] {
-            assert_eq!(said(sql).unwrap(), None, "{sql}");
+            assert_eq!(parse_sql(sql).unwrap(), None, "{sql}");
         }
     }
 
     #[test]
-    fn a_wrong_command_names_the_place() {
+    fn syntax_error_reports_its_position() {
         for (sql, column) in [
             ("FLUSH phone", 7),
             ("CREATE DATABASE", 16),
@@ -491,16 +508,16 @@ mod tests {
             ("EXPLAIN FLUSH", 9),
             ("explain analyze verbose compact table x", 25),
         ] {
-            let error = said(sql).unwrap_err();
-            let place = error.place().unwrap_or_else(|| panic!("{sql}: {error}"));
-            assert_eq!((place.line, place.column), (1, column), "{sql}: {error}");
+            let error = parse_sql(sql).unwrap_err();
+            let position = error.position().unwrap_or_else(|| panic!("{sql}: {error}"));
+            assert_eq!((position.line, position.column), (1, column), "{sql}: {error}");
         }
     }
 
     #[test]
-    fn what_comes_later_is_told_apart_from_what_never_does() {
+    fn unimplemented_and_disallowed_statements_fail_differently() {
         for sql in ["DELETE FROM t WHERE device_id = 'x'", "ERASE DEVICE 'x'", "ALTER TABLE t DROP COLUMN c"] {
-            assert!(matches!(said(sql), Err(Error::NotYet { .. })), "{sql}");
+            assert!(matches!(parse_sql(sql), Err(Error::NotImplemented { .. })), "{sql}");
         }
         for sql in [
             "COPY t TO '/tmp/x'",
@@ -514,14 +531,15 @@ mod tests {
             "TRUNCATE TABLE t",
             "DROP VIEW v",
         ] {
-            assert!(matches!(said(sql), Err(Error::Refused { .. })), "{sql}");
+            assert!(matches!(parse_sql(sql), Err(Error::NotAllowed { .. })), "{sql}");
         }
     }
 
-    /// Any text, made of what the language has and of what it has not: a command, a question, or an error.
+    /// Fuzzes the parser with valid and invalid fragments. Every input must yield a command, a
+    /// query or an error.
     #[test]
-    fn any_text_is_a_command_a_question_or_refused() {
-        const PIECES: [&str; 40] = [
+    fn any_input_is_a_command_a_query_or_an_error() {
+        const FRAGMENTS: [&str; 40] = [
             "FLUSH",
             "COMPACT",
             "CREATE",
@@ -564,31 +582,31 @@ mod tests {
             "-- c\n",
         ];
         let mut state = 1u64;
-        let mut below = |n: usize| {
+        let mut random_below = |n: usize| {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
             (state >> 33) as usize % n
         };
-        let (mut commands, mut refused) = (0, 0);
+        let (mut commands, mut rejected) = (0, 0);
         for _ in 0..50_000 {
-            let pieces: Vec<&str> = (0..1 + below(9)).map(|_| PIECES[below(PIECES.len())]).collect();
-            let text = pieces.join([" ", "", "\n"][below(3)]);
-            let Ok(tokens) = crate::limits::tokens(&text, 1 << 20) else {
-                refused += 1;
+            let fragments: Vec<&str> = (0..1 + random_below(9)).map(|_| FRAGMENTS[random_below(FRAGMENTS.len())]).collect();
+            let text = fragments.join([" ", "", "\n"][random_below(3)]);
+            let Ok(tokens) = crate::limits::tokenize(&text, 1 << 20) else {
+                rejected += 1;
                 continue;
             };
             match parse(&tokens, "it's \"mine\"") {
                 Ok(Some(Command::Show { sql, .. })) => {
-                    assert!(crate::limits::tokens(&sql, 1 << 20).is_ok(), "{text:?}: {sql}");
+                    assert!(crate::limits::tokenize(&sql, 1 << 20).is_ok(), "{text:?}: {sql}");
                     commands += 1;
                 }
                 Ok(Some(_)) => commands += 1,
                 Ok(None) => {}
                 Err(e) => {
-                    assert_eq!(e.kind(), model::ErrorKind::YourRequest, "{text:?}");
-                    refused += 1;
+                    assert_eq!(e.kind(), model::ErrorKind::InvalidRequest, "{text:?}");
+                    rejected += 1;
                 }
             }
         }
-        assert!(commands > 100 && refused > 1_000, "{commands} commands, {refused} refused");
+        assert!(commands > 100 && rejected > 1_000, "{commands} commands, {rejected} rejected");
     }
 }

@@ -1,12 +1,21 @@
-//! Columns that are taken for a key of rows in which they come several times.
+//! Removes invalid functional dependencies.
 //!
-//! The columns of a GROUP BY or DISTINCT are a key. DataFusion goes on to think so above `unnest` (datafusion-expr 55.2, `Unnest::try_new`), and where such rows
-//! were joined with others and are grouped again by more (datafusion-common 55.2, `aggregate_functional_dependencies`). It then leaves out a DISTINCT, a join, or the other
-//! columns of an ORDER BY or GROUP BY. Its own rules make new keys all the time, so those that would leave something out are [told of none](unknown).
+//! The columns of a `GROUP BY` or `DISTINCT` form a unique key. DataFusion 55.2 keeps that
+//! assumption above `unnest` (datafusion-expr, `Unnest::try_new`), and when such rows are joined
+//! and then grouped by more columns (datafusion-common, `aggregate_functional_dependencies`). It
+//! then drops a `DISTINCT`, a join, or the other columns of an `ORDER BY` or `GROUP BY`:
 //!
-//! Before all rules it lets a subquery stand for one value if that asks for one value of a key. For this, false keys go through a function that it does not look into.
+//! `SELECT DISTINCT k FROM (SELECT k, unnest([1, 2]) FROM (SELECT k FROM (VALUES ('a')) t(k) GROUP
+//! BY k))`
 //!
-//! While it reads a statement it is told of no keys of the tables in a FROM. It would add the columns that hang on them to a GROUP BY, also to each set of a ROLLUP.
+//! Stock DataFusion returns 'a' twice. Dependencies are removed in three places:
+//!
+//! - During SQL planning, relations in `FROM` expose no keys. Otherwise DataFusion adds the
+//!   dependent columns to a `GROUP BY`, including every set of a `ROLLUP`.
+//! - Before optimization, DataFusion accepts a scalar subquery that selects one value of a key. For
+//!   this check, invalid keys are wrapped in an opaque function.
+//! - Optimizer rules keep deriving new keys, so the rules that would act on them [run without
+//!   any](rewrite_without_dependencies).
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -22,36 +31,37 @@ use datafusion::logical_expr::{
 use datafusion::optimizer::{AnalyzerRule, OptimizerConfig};
 use datafusion::sql::sqlparser::ast::TableFactor;
 
-use super::orders::opaque::hidden;
-use super::plans::Rule;
+use super::orders::opaque::make_opaque;
+use super::plans::LogicalRule;
 
-/// The planner of tables, and the rule. That comes after those of DataFusion, which find the keys again.
+/// Relation planner and analyzer rule that removes invalid keys. The rule must run after
+/// DataFusion's analyzer rules, which derive the keys again.
 #[derive(Debug)]
-pub(crate) struct FalseKeys;
+pub(crate) struct RemoveInvalidKeys;
 
-impl AnalyzerRule for FalseKeys {
+impl AnalyzerRule for RemoveInvalidKeys {
     fn name(&self) -> &str {
-        "false_keys"
+        "remove_invalid_keys"
     }
 
     fn analyze(&self, plan: LogicalPlan, _config: &ConfigOptions) -> Result<LogicalPlan> {
-        with_true_keys(plan)
+        hide_invalid_keys(plan)
     }
 }
 
 thread_local! {
-    /// DataFusion was asked to plan a table by itself, and asks here first.
-    static ASKS_BACK: Cell<bool> = const { Cell::new(false) };
+    /// Set while delegating a relation to DataFusion, which first calls back into this planner.
+    static IS_REENTRANT_CALL: Cell<bool> = const { Cell::new(false) };
 }
 
-impl RelationPlanner for FalseKeys {
+impl RelationPlanner for RemoveInvalidKeys {
     fn plan_relation(&self, table: TableFactor, context: &mut dyn RelationPlannerContext) -> Result<RelationPlanning> {
-        if ASKS_BACK.take() || !matches!(table, TableFactor::Derived { .. } | TableFactor::Table { .. }) {
+        if IS_REENTRANT_CALL.take() || !matches!(table, TableFactor::Derived { .. } | TableFactor::Table { .. }) {
             return Ok(RelationPlanning::Original(Box::new(table)));
         }
-        ASKS_BACK.set(true);
+        IS_REENTRANT_CALL.set(true);
         let plan = context.plan(table);
-        ASKS_BACK.set(false);
+        IS_REENTRANT_CALL.set(false);
         Ok(RelationPlanning::Planned(Box::new(PlannedRelation::new(without_keys(plan?)?, None))))
     }
 }
@@ -62,37 +72,42 @@ fn without_keys(table: LogicalPlan) -> Result<LogicalPlan> {
     }
     let schema = schema_without_keys(&table)?;
     Ok(match table {
-        LogicalPlan::SubqueryAlias(mut named) => {
-            named.schema = schema;
-            LogicalPlan::SubqueryAlias(named)
+        LogicalPlan::SubqueryAlias(mut alias) => {
+            alias.schema = schema;
+            LogicalPlan::SubqueryAlias(alias)
         }
         other => LogicalPlan::Projection(Projection::new_from_schema(Arc::new(other), schema)),
     })
 }
 
-/// For the rules that look at the keys of what goes into a step.
-pub(super) fn unknown(rule: &Rule, plan: LogicalPlan, config: &dyn OptimizerConfig) -> Result<Transformed<LogicalPlan>> {
-    let forget = |mut step: LogicalPlan| {
-        match &mut step {
+/// Wraps a rule that uses the functional dependencies of a node's inputs, and clears them before it
+/// runs.
+pub(super) fn rewrite_without_dependencies(
+    rule: &LogicalRule,
+    plan: LogicalPlan,
+    config: &dyn OptimizerConfig,
+) -> Result<Transformed<LogicalPlan>> {
+    let clear_inputs = |mut plan_node: LogicalPlan| {
+        match &mut plan_node {
             LogicalPlan::Aggregate(Aggregate { input, .. })
             | LogicalPlan::Distinct(Distinct::All(input))
-            | LogicalPlan::Sort(Sort { input, .. }) => forget_keys(input)?,
-            LogicalPlan::Join(Join { left, right, .. }) => [left, right].into_iter().try_for_each(forget_keys)?,
+            | LogicalPlan::Sort(Sort { input, .. }) => clear_keys(input)?,
+            LogicalPlan::Join(Join { left, right, .. }) => [left, right].into_iter().try_for_each(clear_keys)?,
             _ => {}
         }
-        Ok(Transformed::no(step))
+        Ok(Transformed::no(plan_node))
     };
-    // A rule without an order goes through the whole plan by itself.
-    let plan = if rule.apply_order().is_some() { forget(plan)? } else { plan.transform_down_with_subqueries(forget)? };
+    // A rule without an apply order traverses the whole plan itself.
+    let plan = if rule.apply_order().is_some() { clear_inputs(plan)? } else { plan.transform_down_with_subqueries(clear_inputs)? };
     rule.rewrite(plan.data, config)
 }
 
-fn forget_keys(rows: &mut Arc<LogicalPlan>) -> Result<()> {
-    if rows.schema().functional_dependencies().is_empty() {
+fn clear_keys(relation: &mut Arc<LogicalPlan>) -> Result<()> {
+    if relation.schema().functional_dependencies().is_empty() {
         return Ok(());
     }
-    let without = schema_without_keys(rows)?;
-    match Arc::make_mut(rows) {
+    let new_schema = schema_without_keys(relation)?;
+    match Arc::make_mut(relation) {
         LogicalPlan::Aggregate(Aggregate { schema, .. })
         | LogicalPlan::Distinct(Distinct::On(DistinctOn { schema, .. }))
         | LogicalPlan::Join(Join { schema, .. })
@@ -101,53 +116,56 @@ fn forget_keys(rows: &mut Arc<LogicalPlan>) -> Result<()> {
         | LogicalPlan::SubqueryAlias(SubqueryAlias { schema, .. })
         | LogicalPlan::Union(Union { schema, .. })
         | LogicalPlan::Unnest(Unnest { schema, .. })
-        | LogicalPlan::Window(Window { schema, .. }) => *schema = without,
-        // These have the schema of their input.
+        | LogicalPlan::Window(Window { schema, .. }) => *schema = new_schema,
+        // These nodes use the schema of their input.
         LogicalPlan::Distinct(Distinct::All(input))
         | LogicalPlan::Filter(Filter { input, .. })
         | LogicalPlan::Limit(Limit { input, .. })
         | LogicalPlan::Sort(Sort { input, .. })
-        | LogicalPlan::Subquery(Subquery { subquery: input, .. }) => forget_keys(input)?,
+        | LogicalPlan::Subquery(Subquery { subquery: input, .. }) => clear_keys(input)?,
         _ => {}
     }
     Ok(())
 }
 
-fn schema_without_keys(rows: &LogicalPlan) -> Result<DFSchemaRef> {
-    Ok(Arc::new(rows.schema().as_ref().clone().with_functional_dependencies(FunctionalDependencies::empty())?))
+fn schema_without_keys(relation: &LogicalPlan) -> Result<DFSchemaRef> {
+    Ok(Arc::new(relation.schema().as_ref().clone().with_functional_dependencies(FunctionalDependencies::empty())?))
 }
 
-fn with_true_keys(plan: LogicalPlan) -> Result<LogicalPlan> {
+fn hide_invalid_keys(plan: LogicalPlan) -> Result<LogicalPlan> {
     let mut is_changed = false;
-    let plan = plan.transform_up_with_subqueries(|mut step| {
-        let misleading = match &mut step {
-            LogicalPlan::Unnest(unnest) => Some(&mut unnest.input).filter(|rows| !rows.schema().functional_dependencies().is_empty()),
+    let plan = plan.transform_up_with_subqueries(|mut plan_node| {
+        let suspect_input = match &mut plan_node {
+            LogicalPlan::Unnest(unnest) => {
+                Some(&mut unnest.input).filter(|relation| !relation.schema().functional_dependencies().is_empty())
+            }
             LogicalPlan::Aggregate(Aggregate { input, .. })
             | LogicalPlan::Distinct(Distinct::All(input) | Distinct::On(DistinctOn { input, .. })) => {
-                Some(input).filter(|rows| rows.schema().functional_dependencies().iter().any(|key| key.mode == Dependency::Multi))
+                Some(input).filter(|relation| relation.schema().functional_dependencies().iter().any(|key| key.mode == Dependency::Multi))
             }
             _ => None,
         };
-        // A condition on the outer query is taken out later, and its columns with it: these would be there twice.
-        if let Some(rows) = misleading.filter(|rows| rows.all_out_ref_exprs().is_empty()) {
-            *rows = Arc::new(with_hidden_keys(rows.clone())?);
+        // A correlated predicate is pulled up later together with its columns, which would then
+        // appear twice.
+        if let Some(relation) = suspect_input.filter(|relation| relation.all_out_ref_exprs().is_empty()) {
+            *relation = Arc::new(project_opaque_keys(relation.clone())?);
             is_changed = true;
         }
-        // Each step has its own copy of what is known of its rows.
-        let may_be_wrong = is_changed && !step.inputs().is_empty() && !step.schema().functional_dependencies().is_empty();
-        if may_be_wrong { step.recompute_schema().map(Transformed::yes) } else { Ok(Transformed::no(step)) }
+        // Each node stores its own copy of the dependencies in its schema.
+        let is_schema_stale = is_changed && !plan_node.inputs().is_empty() && !plan_node.schema().functional_dependencies().is_empty();
+        if is_schema_stale { plan_node.recompute_schema().map(Transformed::yes) } else { Ok(Transformed::no(plan_node)) }
     })?;
     Ok(plan.data)
 }
 
-fn with_hidden_keys(rows: Arc<LogicalPlan>) -> Result<LogicalPlan> {
-    let keys = rows.schema().functional_dependencies();
-    let columns = rows.schema().iter().enumerate().map(|(place, (table, field))| {
+fn project_opaque_keys(relation: Arc<LogicalPlan>) -> Result<LogicalPlan> {
+    let keys = relation.schema().functional_dependencies();
+    let columns = relation.schema().iter().enumerate().map(|(index, (table, field))| {
         let column = Expr::Column(Column::new(table.cloned(), field.name()));
-        match keys.iter().any(|key| key.source_indices.contains(&place)) {
-            true => hidden(column).alias_qualified(table.cloned(), field.name()),
+        match keys.iter().any(|key| key.source_indices.contains(&index)) {
+            true => make_opaque(column).alias_qualified(table.cloned(), field.name()),
             false => column,
         }
     });
-    Ok(LogicalPlan::Projection(Projection::try_new(columns.collect(), rows.clone())?))
+    Ok(LogicalPlan::Projection(Projection::try_new(columns.collect(), relation.clone())?))
 }

@@ -1,16 +1,23 @@
-//! Forgets what DataFusion knows of rows where it does not hold for those that are made of them.
+//! Resets equivalence properties where DataFusion 55.2 propagates them incorrectly.
 //!
-//! Of `w.device_id = 'p2'` it concludes that this column is the same in all rows, and leaves it out of sorts and groups. Above an
-//! outer join, or among the groups of ROLLUP, CUBE and GROUPING SETS, the column is NULL too, but DataFusion goes on to think so
-//! (datafusion-physical-expr 55.2, `EquivalenceGroup::join`). [`Forgetting`] puts a [`ForgetExec`] there, which passes rows on and
-//! says nothing of them. It travels to other nodes with the plan, because they conclude anew.
+//! From `b.k = 2` DataFusion infers that the column is constant, and drops it from sort and group
+//! keys. Above an outer join, `ROLLUP`, `CUBE` or `GROUPING SETS` the column can also be NULL, but
+//! the constant is kept (datafusion-physical-expr, `EquivalenceGroup::join`):
 //!
-//! One stands above a UNION ALL, too, of which a part has equal columns. A sort would go into each part and lose one of them there, and the
-//! plan be refused for lack of its order (`calculate_union`). Likewise below a join, which forgets that a column is the same in all rows
-//! unless it knows the value (`EquivalenceClass::try_with_offset`).
+//! `WITH t(k) AS (VALUES (1), (2), (3)) SELECT b.k FROM t a LEFT JOIN t b ON a.k = b.k AND b.k = 2
+//! ORDER BY b.k NULLS FIRST`
 //!
-//! And above a UNION ALL whose parts have each their own value of a column. A sort would leave that column out, and its partitions would
-//! then throw away each other's rows by the others: they share what the last of the first rows is (`add_sort_above`, `TopK`).
+//! Stock DataFusion returns 2, NULL, NULL. [`ResetProperties`] inserts a [`ResetPropertiesExec`],
+//! which passes batches through and reports no properties. The operator is serialized with the
+//! plan, because remote nodes derive the properties again. It is also inserted:
+//!
+//! - Above a `UNION ALL` with an input that has equal columns. A sort pushed into that input would
+//!   lose one of them, and the plan would fail its ordering check (`calculate_union`).
+//! - Below a join, for the same reason: a join drops a constant whose value is unknown
+//!   (`EquivalenceClass::try_with_offset`).
+//! - Above a `UNION ALL` whose inputs each have a different constant in one column. A sort would
+//!   omit that column, and its partitions, which share one top-k threshold, would discard each
+//!   other's rows based on the remaining keys (`add_sort_above`, `TopK`).
 
 use std::fmt;
 use std::sync::Arc;
@@ -31,32 +38,34 @@ use datafusion::physical_plan::{
     ReplaceChildrenOptions,
 };
 
-/// The optimizer rule. It must be the first: the others act on what is known of rows.
+/// Physical optimizer rule that inserts [`ResetPropertiesExec`]. Must run first, because the other
+/// rules act on equivalence properties.
 #[derive(Debug)]
-pub(crate) struct Forgetting;
+pub(crate) struct ResetProperties;
 
-impl PhysicalOptimizerRule for Forgetting {
+impl PhysicalOptimizerRule for ResetProperties {
     fn optimize(&self, plan: Arc<dyn ExecutionPlan>, _config: &ConfigOptions) -> Result<Arc<dyn ExecutionPlan>> {
-        let plan = plan.transform_up(|step| {
-            let has_sets = step.downcast_ref::<AggregateExec>().is_some_and(|aggregate| !aggregate.group_expr().is_single());
-            if has_sets || (step.is::<UnionExec>() && misleads_a_sort(&step)) {
-                return Ok(Transformed::yes(Arc::new(ForgetExec::new(step)) as Arc<dyn ExecutionPlan>));
+        let plan = plan.transform_up(|operator| {
+            let has_grouping_sets = operator.downcast_ref::<AggregateExec>().is_some_and(|aggregate| !aggregate.group_expr().is_single());
+            if has_grouping_sets || (operator.is::<UnionExec>() && union_needs_reset(&operator)) {
+                return Ok(Transformed::yes(Arc::new(ResetPropertiesExec::new(operator)) as Arc<dyn ExecutionPlan>));
             }
-            let Some(absent) = perhaps_absent(&step) else { return Ok(Transformed::no(step)) };
-            let inputs = step.children().into_iter().zip(absent);
-            let inputs: Vec<_> = inputs.map(|(input, absent)| (input.clone(), misleads_a_join(input, absent))).collect();
-            if !inputs.iter().any(|(_, misleads)| *misleads) {
-                return Ok(Transformed::no(step));
+            let Some(null_padded) = null_padded_sides(&operator) else { return Ok(Transformed::no(operator)) };
+            let inputs = operator.children().into_iter().zip(null_padded);
+            let inputs: Vec<_> = inputs.map(|(input, null_padded)| (input.clone(), join_input_needs_reset(input, null_padded))).collect();
+            if !inputs.iter().any(|(_, needs_reset)| *needs_reset) {
+                return Ok(Transformed::no(operator));
             }
-            let forgotten = inputs.into_iter().map(|(input, misleads)| if misleads { Arc::new(ForgetExec::new(input)) } else { input });
+            let new_inputs =
+                inputs.into_iter().map(|(input, needs_reset)| if needs_reset { Arc::new(ResetPropertiesExec::new(input)) } else { input });
             let options = ReplaceChildrenOptions::new(ChildrenPropertiesMode::Recompute);
-            step.clone().replace_children(forgotten.collect(), options).map(Transformed::yes)
+            operator.clone().replace_children(new_inputs.collect(), options).map(Transformed::yes)
         })?;
         Ok(plan.data)
     }
 
     fn name(&self) -> &str {
-        "Forgetting"
+        "ResetProperties"
     }
 
     fn schema_check(&self) -> bool {
@@ -64,24 +73,25 @@ impl PhysicalOptimizerRule for Forgetting {
     }
 }
 
-fn misleads_a_sort(union: &Arc<dyn ExecutionPlan>) -> bool {
+fn union_needs_reset(union: &Arc<dyn ExecutionPlan>) -> bool {
     let constants = union.equivalence_properties().constants();
     constants.iter().any(|constant| constant.across_partitions == AcrossPartitions::Heterogeneous)
         || union.children().into_iter().any(has_equal_columns)
 }
 
-fn has_equal_columns(rows: &Arc<dyn ExecutionPlan>) -> bool {
-    rows.equivalence_properties().eq_group().iter().any(|equal| equal.iter().filter(|value| value.is::<Column>()).count() > 1)
+fn has_equal_columns(input: &Arc<dyn ExecutionPlan>) -> bool {
+    input.equivalence_properties().eq_group().iter().any(|class| class.iter().filter(|value| value.is::<Column>()).count() > 1)
 }
 
-/// Of a join, the inputs for whose rows there may be NULL.
-fn perhaps_absent(step: &Arc<dyn ExecutionPlan>) -> Option<[bool; 2]> {
-    let join = if let Some(join) = step.downcast_ref::<HashJoinExec>() {
+/// Returns, for each input of a join, whether it may be padded with NULLs. Returns `None` for other
+/// operators.
+fn null_padded_sides(operator: &Arc<dyn ExecutionPlan>) -> Option<[bool; 2]> {
+    let join = if let Some(join) = operator.downcast_ref::<HashJoinExec>() {
         *join.join_type()
-    } else if let Some(join) = step.downcast_ref::<NestedLoopJoinExec>() {
+    } else if let Some(join) = operator.downcast_ref::<NestedLoopJoinExec>() {
         *join.join_type()
     } else {
-        step.downcast_ref::<SortMergeJoinExec>()?.join_type()
+        operator.downcast_ref::<SortMergeJoinExec>()?.join_type()
     };
     match join {
         JoinType::Left => Some([false, true]),
@@ -91,43 +101,45 @@ fn perhaps_absent(step: &Arc<dyn ExecutionPlan>) -> Option<[bool; 2]> {
     }
 }
 
-/// Whether something is known of a join's input that does not hold above it, or is lost on the way there.
-fn misleads_a_join(input: &Arc<dyn ExecutionPlan>, may_be_absent: bool) -> bool {
-    let known = input.equivalence_properties();
-    known.eq_group().iter().any(|equal| {
-        let is_constant = equal.iter().any(|value| known.is_expr_constant(value).is_some());
-        may_be_absent || (is_constant && !equal.iter().any(|value| value.is::<Literal>()))
+/// Returns whether a join input has properties that do not hold above the join or that the join
+/// loses.
+fn join_input_needs_reset(input: &Arc<dyn ExecutionPlan>, is_null_padded: bool) -> bool {
+    let equivalences = input.equivalence_properties();
+    equivalences.eq_group().iter().any(|class| {
+        let is_constant = class.iter().any(|value| equivalences.is_expr_constant(value).is_some());
+        is_null_padded || (is_constant && !class.iter().any(|value| value.is::<Literal>()))
     })
 }
 
-/// Passes rows on, of which nothing is known from here.
+/// Passes batches through and discards the ordering, partitioning and equivalence properties of its
+/// input.
 #[derive(Debug)]
-pub(crate) struct ForgetExec {
+pub(crate) struct ResetPropertiesExec {
     input: Arc<dyn ExecutionPlan>,
     properties: Arc<PlanProperties>,
 }
 
-impl ForgetExec {
-    pub(crate) fn new(input: Arc<dyn ExecutionPlan>) -> ForgetExec {
+impl ResetPropertiesExec {
+    pub(crate) fn new(input: Arc<dyn ExecutionPlan>) -> ResetPropertiesExec {
         let properties = PlanProperties::new(
             EquivalenceProperties::new(input.schema()),
             Partitioning::UnknownPartitioning(input.output_partitioning().partition_count()),
             input.pipeline_behavior(),
             input.boundedness(),
         );
-        ForgetExec { input, properties: Arc::new(properties) }
+        ResetPropertiesExec { input, properties: Arc::new(properties) }
     }
 }
 
-impl DisplayAs for ForgetExec {
-    fn fmt_as(&self, _kind: DisplayFormatType, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("ForgetExec")
+impl DisplayAs for ResetPropertiesExec {
+    fn fmt_as(&self, _format: DisplayFormatType, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("ResetPropertiesExec")
     }
 }
 
-impl ExecutionPlan for ForgetExec {
+impl ExecutionPlan for ResetPropertiesExec {
     fn name(&self) -> &str {
-        "ForgetExec"
+        "ResetPropertiesExec"
     }
 
     fn properties(&self) -> &Arc<PlanProperties> {
@@ -151,10 +163,10 @@ impl ExecutionPlan for ForgetExec {
         mut children: Vec<Arc<dyn ExecutionPlan>>,
         _options: ReplaceChildrenOptions,
     ) -> Result<Arc<dyn ExecutionPlan>> {
-        Ok(Arc::new(ForgetExec::new(children.swap_remove(0))))
+        Ok(Arc::new(ResetPropertiesExec::new(children.swap_remove(0))))
     }
 
-    #[allow(deprecated)] // The trait still demands it; DataFusion calls `replace_children`.
+    #[allow(deprecated)] // Still required by the trait; DataFusion calls `replace_children`.
     fn with_new_children(self: Arc<Self>, children: Vec<Arc<dyn ExecutionPlan>>) -> Result<Arc<dyn ExecutionPlan>> {
         self.replace_children(children, ReplaceChildrenOptions::new(ChildrenPropertiesMode::Recompute))
     }
@@ -164,7 +176,8 @@ impl ExecutionPlan for ForgetExec {
     }
 
     fn statistics_from_inputs(&self, inputs: &[Arc<Statistics>], _args: &StatisticsArgs) -> Result<Arc<Statistics>> {
-        // By the same least and greatest value a filter would learn again that a column is constant.
+        // Drop the column statistics: from equal minimum and maximum a filter would infer the
+        // constant again.
         Ok(Arc::new(Statistics { column_statistics: Statistics::unknown_column(&self.schema()), ..Statistics::clone(&inputs[0]) }))
     }
 

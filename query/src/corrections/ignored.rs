@@ -1,6 +1,10 @@
-//! Refuses what a statement may say and DataFusion reads over: its answer would be that of another question.
+//! Rejects SQL syntax that DataFusion 55.2 accepts but ignores or misinterprets, silently returning
+//! the result of a different query:
 //!
-//! Clauses that sqlparser reads only where it is told to, such as `PREWHERE`, are not read in the first place (`dialect`).
+//! `SELECT count(*) FROM generate_series(1, 1000) TABLESAMPLE (10 PERCENT)`
+//!
+//! Stock DataFusion returns 1000. Clauses that sqlparser parses only on request, such as
+//! `PREWHERE`, are already disabled in `sql::dialect`.
 
 use std::collections::HashSet;
 use std::ops::ControlFlow;
@@ -15,37 +19,37 @@ use datafusion::sql::sqlparser::tokenizer::Span;
 
 use crate::Result;
 use crate::error::Error;
-use crate::functions::casts::MAX_DEPTH;
+use crate::functions::casts::MAX_TYPE_DEPTH;
 use crate::limits::check_relations;
 
-const EVERY_PAIR: &str = "JOIN needs ON or USING: CROSS JOIN is for every row with every other";
+const MISSING_JOIN_CONDITION: &str = "JOIN requires ON or USING; use CROSS JOIN for a Cartesian product";
 
-/// Refuses a statement with such a clause in it.
-pub(crate) fn check(statement: &Statement, session: &SessionState) -> Result<()> {
-    statement.visit(&mut Clauses { session, relations: 0, defined: HashSet::new() }).break_value().map_or(Ok(()), Err)
+/// Returns an error if the statement contains unsupported syntax.
+pub(crate) fn ensure_supported(statement: &Statement, session: &SessionState) -> Result<()> {
+    statement.visit(&mut UnsupportedSyntaxVisitor { session, join_count: 0, cte_names: HashSet::new() }).break_value().map_or(Ok(()), Err)
 }
 
-struct Clauses<'a> {
+struct UnsupportedSyntaxVisitor<'a> {
     session: &'a SessionState,
-    /// What stands in FROM beside others.
-    relations: usize,
-    /// What WITH has named, in lower case.
-    defined: HashSet<String>,
+    /// Number of joins so far, including implicit ones.
+    join_count: usize,
+    /// Lower-cased names of the CTEs seen so far.
+    cte_names: HashSet<String>,
 }
 
-impl Visitor for Clauses<'_> {
+impl Visitor for UnsupportedSyntaxVisitor<'_> {
     type Break = Error;
 
     fn pre_visit_query(&mut self, query: &Query) -> ControlFlow<Error> {
-        self.defined.extend(query.with.iter().flat_map(|with| &with.cte_tables).map(|named| named.alias.name.value.to_lowercase()));
+        self.cte_names.extend(query.with.iter().flat_map(|with| &with.cte_tables).map(|cte| cte.alias.name.value.to_lowercase()));
         let mut bodies = vec![&*query.body];
         while let Some(body) = bodies.pop() {
             let SetExpr::SetOperation { op, set_quantifier, left, right } = body else { continue };
-            let counts = matches!(set_quantifier, SetQuantifier::All | SetQuantifier::AllByName);
-            if counts && matches!(op, SetOperator::Intersect | SetOperator::Except) {
-                let instead =
-                    "without ALL it gives each row once; with row_number() OVER (PARTITION BY all columns) on both sides it counts them";
-                return refuse(format!("{op} ALL is not there: {instead}"), query.span());
+            let keeps_duplicates = matches!(set_quantifier, SetQuantifier::All | SetQuantifier::AllByName);
+            if keeps_duplicates && matches!(op, SetOperator::Intersect | SetOperator::Except) {
+                let hint =
+                    "omit ALL to get distinct rows, or add row_number() OVER (PARTITION BY <all columns>) to both sides to keep duplicates";
+                return reject(format!("{op} ALL is not supported; {hint}"), query.span());
             }
             bodies.extend([&**left, &**right]);
         }
@@ -55,122 +59,134 @@ impl Visitor for Clauses<'_> {
     fn pre_visit_select(&mut self, select: &Select) -> ControlFlow<Error> {
         let (GroupByExpr::All(modifiers) | GroupByExpr::Expressions(_, modifiers)) = &select.group_by;
         if !modifiers.is_empty() {
-            return refuse(
-                "GROUP BY x GROUPING SETS (…) is not there: GROUP BY GROUPING SETS ((x, …), …) is".to_owned(),
+            return reject(
+                "GROUP BY x GROUPING SETS (…) is not supported; use GROUP BY GROUPING SETS ((x, …), …)".to_owned(),
                 select.group_by.span(),
             );
         }
-        // It would be read over on other nodes, whose plan has no place for a set without columns (datafusion-physical-plan 55.2).
+        // A serialized plan cannot represent grouping sets without columns, so remote nodes would
+        // ignore them (datafusion-physical-plan 55.2).
         if let GroupByExpr::Expressions(keys, _) = &select.group_by
             && !keys.is_empty()
             && keys.iter().all(|key| matches!(key, Expr::GroupingSets(sets) if sets.iter().all(Vec::is_empty)))
         {
-            return refuse("GROUPING SETS has no column: for the total alone leave GROUP BY out".to_owned(), select.span());
+            return reject(
+                "GROUPING SETS without any column is not supported; omit GROUP BY to compute only the total".to_owned(),
+                select.span(),
+            );
         }
-        // It would be one key for all rows.
+        // DataFusion would treat the number as a constant key.
         if let Some(Distinct::On(keys)) = &select.distinct
-            && let Some(key) = keys.iter().find(|key| matches!(written(key), Some(Value::Number(..))))
+            && let Some(key) = keys.iter().find(|key| matches!(as_literal(key), Some(Value::Number(..))))
         {
-            return refuse(format!("DISTINCT ON ({key}) counts no columns: write the one that is meant"), key.span());
+            return reject(format!("DISTINCT ON ({key}) does not accept a column position; name the column"), key.span());
         }
         if select.flavor == SelectFlavor::FromFirstNoSelect {
-            return refuse("FROM without SELECT is not there: SELECT * FROM is".to_owned(), select.span());
+            return reject("FROM without SELECT is not supported; use SELECT * FROM".to_owned(), select.span());
         }
-        self.relations += select.from.iter().map(|listed| 1 + listed.joins.len()).sum::<usize>().saturating_sub(1);
-        if let Err(error) = check_relations(self.relations) {
+        self.join_count += select.from.iter().map(|table| 1 + table.joins.len()).sum::<usize>().saturating_sub(1);
+        if let Err(error) = check_relations(self.join_count) {
             return ControlFlow::Break(error);
         }
-        if let Some(join) = select.from.iter().find_map(every_pair) {
-            return refuse(EVERY_PAIR.to_owned(), join.relation.span());
+        if let Some(join) = select.from.iter().find_map(find_unconstrained_join) {
+            return reject(MISSING_JOIN_CONDITION.to_owned(), join.relation.span());
         }
         let ilike = |item: &SelectItem| match item {
             SelectItem::Wildcard(options) | SelectItem::QualifiedWildcard(_, options) => options.opt_ilike.is_some(),
             _ => false,
         };
         if let Some(item) = select.projection.iter().find(|item| ilike(item)) {
-            return refuse("* ILIKE is not there: information_schema.columns tells which columns there are".to_owned(), item.span());
+            return reject("* ILIKE is not supported; list the columns, which information_schema.columns shows".to_owned(), item.span());
         }
         match select.connect_by.is_empty() {
             true => ControlFlow::Continue(()),
-            false => refuse("CONNECT BY is not there: WITH RECURSIVE is".to_owned(), select.span()),
+            false => reject("CONNECT BY is not supported; use WITH RECURSIVE".to_owned(), select.span()),
         }
     }
 
     fn pre_visit_table_factor(&mut self, table: &TableFactor) -> ControlFlow<Error> {
         use TableFactor::{Derived, Function, NestedJoin, Table};
-        let why = match table {
-            // Such uses are not counted before they are planned.
-            Table { name, .. } if name.0.iter().filter_map(|part| part.as_ident()).any(|name| self.is_defined_as_text(name)) => {
-                "a query of WITH is named without quotes, or in double ones"
+        let message = match table {
+            // Such references would bypass the CTE expansion limit that is checked before planning.
+            Table { name, .. }
+                if name.0.iter().filter_map(|name_part| name_part.as_ident()).any(|name| self.is_single_quoted_cte(name)) =>
+            {
+                "a CTE name cannot be in single quotes; use double quotes or none"
             }
             Table { sample: Some(_), .. } | Derived { sample: Some(_), .. } => {
-                "TABLESAMPLE is not there: WHERE random() < 0.1 leaves about a tenth of the rows"
+                "TABLESAMPLE is not supported; use WHERE random() < 0.1 to sample about 10% of the rows"
             }
             Table { with_ordinality: true, .. } | Function { with_ordinality: true, .. } => {
-                "WITH ORDINALITY is not there: row_number() OVER () numbers rows"
+                "WITH ORDINALITY is not supported; use row_number() OVER ()"
             }
             Table { partitions, .. } if !partitions.is_empty() => {
-                "PARTITION (…) is not there: conditions on time and tags choose what is read"
+                "PARTITION (…) is not supported; filter on time and tags to limit what is read"
             }
-            NestedJoin { table_with_joins, .. } if every_pair(table_with_joins).is_some() => EVERY_PAIR,
+            NestedJoin { table_with_joins, .. } if find_unconstrained_join(table_with_joins).is_some() => MISSING_JOIN_CONDITION,
             _ => return ControlFlow::Continue(()),
         };
-        refuse(why.to_owned(), table.span())
+        reject(message.to_owned(), table.span())
     }
 
     fn pre_visit_expr(&mut self, expression: &Expr) -> ControlFlow<Error> {
         if matches!(expression, Expr::SimilarTo { .. }) {
-            let why = "SIMILAR TO is not there: LIKE compares with % and _, and ~ with a regular expression";
-            return refuse(why.to_owned(), expression.span());
+            let message = "SIMILAR TO is not supported; use LIKE for % and _ wildcards, or ~ for a regular expression";
+            return reject(message.to_owned(), expression.span());
         }
-        if let Expr::Cast { data_type: kind, .. } | Expr::TypedString(TypedString { data_type: kind, .. }) = expression
-            && let Some(instead) = instead_of(kind, 0)
+        if let Expr::Cast { data_type: sql_type, .. } | Expr::TypedString(TypedString { data_type: sql_type, .. }) = expression
+            && let Some(hint) = unsupported_type_hint(sql_type, 0)
         {
-            return refuse(format!("{kind} is not there: {instead}"), expression.span());
+            return reject(format!("type {sql_type} is not supported; {hint}"), expression.span());
         }
         if let Expr::AtTimeZone { time_zone: zone, .. } = expression
             && !matches!(**zone, Expr::Value(_))
         {
-            let why = "AT TIME ZONE takes one zone for all rows: for several write CASE WHEN … THEN to_local_time(time AT TIME ZONE 'Asia/Tokyo') … END";
-            return refuse(why.to_owned(), zone.span());
+            let message = "AT TIME ZONE requires a constant time zone; for several zones use CASE WHEN … THEN to_local_time(time AT TIME ZONE 'Asia/Tokyo') … END";
+            return reject(message.to_owned(), zone.span());
         }
-        // It would be a list of this one text.
+        // DataFusion would produce a list with this string as its only element.
         if let Expr::Cast { expr: text, data_type: DataType::Array(_), .. } = expression
-            && matches!(written(text), Some(Value::SingleQuotedString(text)) if text.trim_start().starts_with('{'))
+            && matches!(as_literal(text), Some(Value::SingleQuotedString(text)) if text.trim_start().starts_with('{'))
         {
-            return refuse("'{a,b}' is no list: ['a', 'b'] is one, and so is string_to_array('a,b', ',')".to_owned(), text.span());
+            return reject(
+                "array literals such as '{a,b}' are not supported; use ['a', 'b'] or string_to_array('a,b', ',')".to_owned(),
+                text.span(),
+            );
         }
         let Expr::Function(call) = expression else { return ControlFlow::Continue(()) };
         let name = &call.name;
         if name
             .0
             .iter()
-            .filter_map(|part| part.as_ident())
-            .any(|part| part.value.split('.').next().is_some_and(|first| first.eq_ignore_ascii_case("alluvium")))
+            .filter_map(|name_part| name_part.as_ident())
+            .any(|name_part| name_part.value.split('.').next().is_some_and(|first| first.eq_ignore_ascii_case("alluvium")))
         {
-            return refuse(format!("{name} is for the plans that are made of statements, not for statements"), name.span());
+            return reject(format!("function {name} is internal and cannot be called from SQL"), name.span());
         }
         if call.parameters != FunctionArguments::None {
-            return refuse(format!("{name}(…)(…) is not there: all arguments belong into one pair of parentheses"), name.span());
+            return reject(format!("{name}(…)(…) is not supported; put all arguments in one pair of parentheses"), name.span());
         }
-        if is_of_distinct_pairs(call) {
-            return refuse(format!("{name}(DISTINCT …) is not there: ask it of a subquery with SELECT DISTINCT"), name.span());
+        if is_distinct_bivariate(call) {
+            return reject(
+                format!("{name}(DISTINCT …) is not supported; apply the function to a subquery with SELECT DISTINCT"),
+                name.span(),
+            );
         }
-        match of_many_rows(call) {
-            Some(clause) if self.gives_a_value_a_row(call) => {
-                refuse(format!("{name} gives a value for each row: {clause} is for functions of many rows"), name.span())
+        match aggregate_only_clause(call) {
+            Some(clause) if self.is_scalar_function(call) => {
+                reject(format!("{name} is a scalar function; {clause} is only allowed with aggregate and window functions"), name.span())
             }
             _ => ControlFlow::Continue(()),
         }
     }
 }
 
-impl Clauses<'_> {
-    fn is_defined_as_text(&self, name: &Ident) -> bool {
-        name.quote_style == Some('\'') && self.defined.contains(&name.value.to_lowercase())
+impl UnsupportedSyntaxVisitor<'_> {
+    fn is_single_quoted_cte(&self, name: &Ident) -> bool {
+        name.quote_style == Some('\'') && self.cte_names.contains(&name.value.to_lowercase())
     }
 
-    fn gives_a_value_a_row(&self, call: &Function) -> bool {
+    fn is_scalar_function(&self, call: &Function) -> bool {
         let [name] = &call.name.0[..] else { return false };
         let Some(name) = name.as_ident() else { return false };
         let name = if name.quote_style.is_some() { name.value.clone() } else { name.value.to_ascii_lowercase() };
@@ -178,23 +194,23 @@ impl Clauses<'_> {
     }
 }
 
-/// The value that is written out there, in whatever parentheses.
-fn written(mut expression: &Expr) -> Option<&Value> {
-    while let Expr::Nested(within) = expression {
-        expression = within;
+/// Returns the literal that `expression` consists of, ignoring parentheses.
+fn as_literal(mut expression: &Expr) -> Option<&Value> {
+    while let Expr::Nested(inner) = expression {
+        expression = inner;
     }
     if let Expr::Value(value) = expression { Some(&value.value) } else { None }
 }
 
-/// Whether it is a correlation or a trend of distinct rows.
-fn is_of_distinct_pairs(call: &Function) -> bool {
+/// Returns whether `call` is a correlation, covariance or regression with `DISTINCT`.
+fn is_distinct_bivariate(call: &Function) -> bool {
     let is_distinct = matches!(&call.args, FunctionArguments::List(list) if list.duplicate_treatment == Some(DuplicateTreatment::Distinct));
     let name = call.name.0.last().and_then(|name| name.as_ident()).filter(|_| is_distinct).map(|name| name.value.to_lowercase());
-    name.is_some_and(|name| ["corr", "covar", "regr_"].iter().any(|begin| name.starts_with(begin)))
+    name.is_some_and(|name| ["corr", "covar", "regr_"].iter().any(|prefix| name.starts_with(prefix)))
 }
 
-/// What a call says that has a meaning for aggregates and window functions only.
-fn of_many_rows(call: &Function) -> Option<&'static str> {
+/// Returns the first clause of `call` that is only meaningful for aggregate and window functions.
+fn aggregate_only_clause(call: &Function) -> Option<&'static str> {
     let (distinct, clauses) = match &call.args {
         FunctionArguments::List(list) => (list.duplicate_treatment == Some(DuplicateTreatment::Distinct), !list.clauses.is_empty()),
         _ => (false, false),
@@ -205,39 +221,46 @@ fn of_many_rows(call: &Function) -> Option<&'static str> {
         (call.over.is_some(), "OVER"),
         (!call.within_group.is_empty(), "WITHIN GROUP"),
         (call.null_treatment.is_some(), "IGNORE or RESPECT NULLS"),
-        (clauses, "what follows the arguments"),
+        (clauses, "a clause after the arguments"),
     ]
     .into_iter()
-    .find_map(|(said, clause)| said.then_some(clause))
+    .find_map(|(is_present, clause)| is_present.then_some(clause))
 }
 
-/// The first of these joins that says neither which rows belong together nor that all do.
-fn every_pair(tables: &TableWithJoins) -> Option<&Join> {
-    let says_nothing =
+/// Returns the first inner join that has no constraint and is not an explicit `CROSS JOIN`.
+fn find_unconstrained_join(tables: &TableWithJoins) -> Option<&Join> {
+    let is_unconstrained =
         |join: &&Join| matches!(join.join_operator, JoinOperator::Join(JoinConstraint::None) | JoinOperator::Inner(JoinConstraint::None));
-    tables.joins.iter().find(says_nothing)
+    tables.joins.iter().find(is_unconstrained)
 }
 
-/// What to write for a type with a length, or one that has such a type in it; it stands within `depth` others.
-fn instead_of(kind: &DataType, depth: usize) -> Option<&'static str> {
+/// Returns a hint if the type, or a type nested in it, is unsupported. `depth` is the current
+/// nesting level.
+fn unsupported_type_hint(sql_type: &DataType, depth: usize) -> Option<&'static str> {
     use ExactNumberInfo::PrecisionAndScale;
-    match kind {
-        _ if depth > MAX_DEPTH => Some("it is nested too deeply"),
-        // Each row would take all of it, also where it is NULL.
-        DataType::Array(ArrayElemTypeDef::SquareBracket(_, Some(_))) => Some("a list has no length in its type, as in BIGINT[]"),
-        DataType::Decimal(PrecisionAndScale(_, ..0)) | DataType::Numeric(PrecisionAndScale(_, ..0)) => Some("round(x, -2) gives hundreds"),
+    match sql_type {
+        _ if depth > MAX_TYPE_DEPTH => Some("reduce its nesting depth"),
+        // A fixed-size list takes its full size in every row, even when NULL.
+        DataType::Array(ArrayElemTypeDef::SquareBracket(_, Some(_))) => Some("omit the length, as in BIGINT[]"),
+        DataType::Decimal(PrecisionAndScale(_, ..0)) | DataType::Numeric(PrecisionAndScale(_, ..0)) => {
+            Some("use round(x, -2) to round to hundreds")
+        }
         DataType::Char(Some(CharacterLength::IntegerLength { .. }))
         | DataType::Varchar(Some(CharacterLength::IntegerLength { .. }))
-        | DataType::String(Some(_)) => Some("left(x, 3) cuts a text"),
-        DataType::Float(ExactNumberInfo::Precision(_) | ExactNumberInfo::PrecisionAndScale(..)) => Some("REAL has 32 bits, DOUBLE 64"),
+        | DataType::String(Some(_)) => Some("use left(x, 3) to truncate a string"),
+        DataType::Float(ExactNumberInfo::Precision(_) | ExactNumberInfo::PrecisionAndScale(..)) => {
+            Some("use REAL for 32 bits or DOUBLE for 64")
+        }
         DataType::Array(
-            ArrayElemTypeDef::AngleBracket(kind) | ArrayElemTypeDef::SquareBracket(kind, _) | ArrayElemTypeDef::Parenthesis(kind),
-        ) => instead_of(kind, depth + 1),
-        DataType::Struct(fields, _) => fields.iter().find_map(|field| instead_of(&field.field_type, depth + 1)),
+            ArrayElemTypeDef::AngleBracket(sql_type)
+            | ArrayElemTypeDef::SquareBracket(sql_type, _)
+            | ArrayElemTypeDef::Parenthesis(sql_type),
+        ) => unsupported_type_hint(sql_type, depth + 1),
+        DataType::Struct(fields, _) => fields.iter().find_map(|field| unsupported_type_hint(&field.field_type, depth + 1)),
         _ => None,
     }
 }
 
-fn refuse(message: String, at: Span) -> ControlFlow<Error> {
-    ControlFlow::Break(Error::sql_at(message, at.start))
+fn reject(message: String, span: Span) -> ControlFlow<Error> {
+    ControlFlow::Break(Error::sql_at(message, span.start))
 }

@@ -1,16 +1,25 @@
-//! Where DataFusion (55.2) gives another answer than SQL, or none: one file for each mistake, with the reason.
+//! Workarounds for cases where DataFusion 55.2 returns a wrong result or fails on valid SQL.
 //!
-//! The folders are the parts of SQL; the order in which the rules run is here. What belongs to no one part:
+//! Each file handles one problem, and its header gives a query that reproduces it on stock
+//! DataFusion (in-memory data, four target partitions). For example:
 //!
-//! | file | what is corrected |
+//! `SELECT INTERVAL '48 hours' > INTERVAL '1 day'`
+//!
+//! Stock DataFusion returns false. After an upgrade, run these queries to find the workarounds that
+//! can be removed.
+//!
+//! Subdirectories group the workarounds by SQL feature, and this module defines the order in which
+//! the rules run. The remaining modules are:
+//!
+//! | Module | Problem |
 //! |---|---|
-//! | `ignored`, `short_texts` | clauses that it would read over; the length of a text that something is cast to |
-//! | `table_functions` | the arguments of functions in FROM, which no rule sees |
-//! | `forget` | what it knows of rows and does not hold above an outer join, a union or ROLLUP |
-//! | `false_keys` | columns that it would take for a key of rows that `unnest` or a join has repeated |
-//! | `plans` | its own rules, kept from plans that they get wrong |
+//! | `unsupported_syntax`, `varchar_length` | Clauses and `VARCHAR` lengths are silently ignored |
+//! | `table_functions` | Analyzer rules never see the arguments of table functions |
+//! | `reset_properties` | Properties that do not hold above an outer join, union or `ROLLUP` |
+//! | `functional_deps` | Keys that are no longer unique after `unnest` or a join |
+//! | `disabled_rules` | Built-in optimizer rules that are wrong for some plans |
 //!
-//! What an option of DataFusion's can correct is in `session`.
+//! Problems that a DataFusion option avoids are handled in `session`.
 
 pub(crate) mod false_keys;
 pub(crate) mod forget;
@@ -38,7 +47,7 @@ use datafusion::optimizer::{Analyzer, AnalyzerRule, OptimizerRule};
 use datafusion::physical_optimizer::PhysicalOptimizerRule;
 use datafusion::sql::sqlparser::ast::{self, FunctionArg, FunctionArgExpr, FunctionArgumentList, FunctionArguments, Ident, ObjectName};
 
-/// Gives a session the functions that correct others.
+/// Registers the replacement and helper functions of the workarounds.
 pub(crate) fn register(session: &mut SessionState) {
     orders::opaque::register(session);
     times::years::register(session);
@@ -56,68 +65,70 @@ pub(crate) fn register(session: &mut SessionState) {
     orders::ranks::register(session);
 }
 
-/// DataFusion's rules that agree on types, and ours before and after them.
+/// Returns DataFusion's analyzer rules, with the workarounds that run before and after type
+/// coercion.
 pub(crate) fn analyzer_rules() -> Vec<Arc<dyn AnalyzerRule + Send + Sync>> {
     let mut rules: Vec<Arc<dyn AnalyzerRule + Send + Sync>> = vec![
-        Arc::new(times::mixed_zones::MixedZones),
-        Arc::new(times::local_times::LocalTimes),
-        Arc::new(times::zones::Zones),
+        Arc::new(times::mixed_zones::RejectMixedZones),
+        Arc::new(times::local_times::RejectRezonedLocalTime),
+        Arc::new(times::zones::AssumeUtc),
         Arc::new(numbers::decimals::DecimalsAsFloats),
-        Arc::new(orders::ordered_once::OrderedOnce),
-        Arc::new(conditions::patterns::Patterns),
-        Arc::new(windows::ranges::Ranges),
-        Arc::new(numbers::logarithms::Logarithms),
+        Arc::new(orders::ordered_once::DeduplicateSortKeys),
+        Arc::new(conditions::patterns::ProtectRegexPatterns),
+        Arc::new(windows::ranges::RewriteRangeFrames),
+        Arc::new(numbers::logarithms::ExactLogarithms),
     ];
     rules.extend(Analyzer::new().rules);
-    rules.push(Arc::new(false_keys::FalseKeys));
-    rules.push(Arc::new(times::zones::AgreedZones));
-    rules.push(Arc::new(times::float_times::FloatTimes));
-    rules.push(Arc::new(times::short_times::ShortTimes));
-    rules.push(Arc::new(times::far_times::FarTimes));
-    rules.push(Arc::new(conditions::sides::ColumnsLeft));
-    rules.push(Arc::new(numbers::zeros::WrittenZeros));
-    rules.push(Arc::new(numbers::zeros::OneZeroInKeys));
-    rules.push(Arc::new(times::spans::LongSpans));
-    rules.push(Arc::new(times::years::FarYears));
-    rules.push(Arc::new(crate::functions::operators::BoundOperators));
-    rules.push(Arc::new(numbers::whole_numbers::WholeNumbers));
-    rules.push(Arc::new(numbers::one_nan::OneNan));
-    rules.push(Arc::new(conditions::may_fail::MayFail));
-    rules.push(Arc::new(conditions::lossy_casts::LossyCasts));
+    rules.push(Arc::new(false_keys::RemoveInvalidKeys));
+    rules.push(Arc::new(times::zones::AssumeUtcAfterCoercion));
+    rules.push(Arc::new(times::float_times::RoundFloatTimestamps));
+    rules.push(Arc::new(times::short_times::CompleteTimestampLiterals));
+    rules.push(Arc::new(times::far_times::ClampTimestampLiterals));
+    rules.push(Arc::new(conditions::sides::NormalizeComparisons));
+    rules.push(Arc::new(numbers::zeros::NormalizeZeroLiterals));
+    rules.push(Arc::new(numbers::zeros::NormalizeZeroKeys));
+    rules.push(Arc::new(times::spans::IntervalsByLength));
+    rules.push(Arc::new(times::years::WrapDatePart));
+    rules.push(Arc::new(crate::functions::operators::LimitOperators));
+    rules.push(Arc::new(numbers::whole_numbers::CheckedArithmetic));
+    rules.push(Arc::new(numbers::one_nan::CanonicalizeNan));
+    rules.push(Arc::new(conditions::may_fail::GuardFilteredArguments));
+    rules.push(Arc::new(conditions::lossy_casts::HideLossyCasts));
     rules
 }
 
-/// DataFusion's rules that make a plan better, and ours.
+/// Returns DataFusion's logical optimizer rules, followed by the workarounds.
 pub(crate) fn optimizer_rules() -> Vec<Arc<dyn OptimizerRule + Send + Sync>> {
     let mut rules = plans::optimizer_rules();
-    rules.push(Arc::new(subqueries::keys_once::KeysOnce));
+    rules.push(Arc::new(subqueries::keys_once::DeduplicateSubqueryKeys));
     rules.push(Arc::new(orders::opaque::HideManyToOne));
-    rules.push(Arc::new(numbers::zeros::BothZeros));
-    rules.push(Arc::new(numbers::zeros::OneDistinctZero));
+    rules.push(Arc::new(numbers::zeros::ExpandInListZeros));
+    rules.push(Arc::new(numbers::zeros::NormalizeDistinctZeros));
     rules.push(Arc::new(orders::computed_keys::ComputedKeys));
-    rules.push(Arc::new(orders::ordered_once::OrderedOnce));
+    rules.push(Arc::new(orders::ordered_once::DeduplicateSortKeys));
     rules
 }
 
-/// The same for its steps.
+/// Returns DataFusion's physical optimizer rules, with the workarounds inserted.
 pub(crate) fn physical_rules() -> Vec<Arc<dyn PhysicalOptimizerRule + Send + Sync>> {
     let mut rules = plans::physical_rules();
-    let place = rules.iter().position(|r| r.name() == "OutputRequirements").expect("DataFusion has this rule");
-    rules.insert(place + 1, Arc::new(orders::skipped::SkippedInOrder));
-    let place = rules.iter().position(|r| r.name() == "EnsureRequirements").expect("DataFusion has this rule");
-    rules.insert(place + 1, Arc::new(orders::finer_merges::FinerMerges));
-    rules.insert(place, Arc::new(orders::false_orders::FalseOrders));
-    rules.insert(0, Arc::new(windows::window_limits::LimitsAboveWindows));
-    rules.insert(0, Arc::new(forget::Forgetting));
-    rules.push(Arc::new(windows::null_keys::NullKeys));
+    let index = rules.iter().position(|r| r.name() == "OutputRequirements").expect("built-in optimizer rule should exist");
+    rules.insert(index + 1, Arc::new(orders::skipped::PreserveOffsetSort));
+    let index = rules.iter().position(|r| r.name() == "EnsureRequirements").expect("built-in optimizer rule should exist");
+    rules.insert(index + 1, Arc::new(orders::finer_merges::RefineMergeKeys));
+    rules.insert(index, Arc::new(orders::false_orders::DiscardInvalidOrderings));
+    rules.insert(0, Arc::new(windows::window_limits::KeepLimitAboveWindow));
+    rules.insert(0, Arc::new(forget::ResetProperties));
+    rules.push(Arc::new(windows::null_keys::BufferNullableRangeWindows));
     rules.push(Arc::new(orders::distinct_limits::DistinctLimits));
     rules
 }
 
-/// What is compared with each other, by an operator, BETWEEN or IN; nothing where `part` is something else.
-fn compared(part: &mut Expr) -> Vec<&mut Expr> {
+/// Returns the operands of a comparison, `BETWEEN` or `IN` list, or nothing for any other
+/// expression.
+fn comparison_operands(sub_expr: &mut Expr) -> Vec<&mut Expr> {
     use Operator::{Eq, Gt, GtEq, IsDistinctFrom, IsNotDistinctFrom, Lt, LtEq, NotEq};
-    match part {
+    match sub_expr {
         Expr::BinaryExpr(BinaryExpr { left, op: Eq | NotEq | Lt | LtEq | Gt | GtEq | IsDistinctFrom | IsNotDistinctFrom, right }) => {
             vec![left, right]
         }
@@ -127,13 +138,13 @@ fn compared(part: &mut Expr) -> Vec<&mut Expr> {
     }
 }
 
-/// Whether a row passes the FILTER of an aggregate.
-fn counts(filter: Option<&BooleanArray>, row: usize) -> bool {
+/// Returns whether a row passes the `FILTER` clause of an aggregate.
+fn passes_filter(filter: Option<&BooleanArray>, row: usize) -> bool {
     filter.is_none_or(|filter| filter.is_valid(row) && filter.value(row))
 }
 
-/// The call of a function with these values, as a statement writes it.
-pub(crate) fn call(name: &str, values: [ast::Expr; 2]) -> ast::Expr {
+/// Builds the AST of a function call with two arguments.
+pub(crate) fn function_call(name: &str, values: [ast::Expr; 2]) -> ast::Expr {
     let args = values.map(|value| FunctionArg::Unnamed(FunctionArgExpr::Expr(value))).into();
     ast::Expr::Function(ast::Function {
         name: ObjectName::from(Ident::new(name)),

@@ -1,20 +1,36 @@
-//! Rules of DataFusion that go wrong on some plans, and leave these alone here (datafusion 55.2); one is left out.
+//! Wraps or removes the built-in optimizer rules of DataFusion 55.2 that are wrong for some plans.
+//! For example, `push_down_filter` moves a constant predicate below an ungrouped aggregate, which
+//! produces a row even for empty input:
 //!
-//! | rule | what went wrong |
-//! |---|---|
-//! | `simplify_expressions` | of two lists for one value it made true or false where that value is NULL (`lists`) |
-//! | `push_down_filter` | a condition without columns went below `count(*)`, which has a row of nothing too: `WHERE kind = 'phone'` above a UNION of counts; `5 = v` was not `v = 5` (`sides`) |
-//! | `eliminate_cross_join` | of several joins it took the NULL = NULL of one for all |
-//! | `extract_equijoin_predicate` | the same, of the conditions of one join |
-//! | `decorrelate_predicate_subquery`, `scalar_subquery_to_join`, `decorrelate_lateral_join` | they took two columns of one name for one, and a column for what is made of it (`same_names`) |
-//! | `common_sub_expression_eliminate` | it computed for all rows what stands in a filter twice and may fail there (`may_fail`) |
-//! | `replace_distinct_aggregate`, `eliminate_join`, `eliminate_duplicated_expr`, `optimize_projections` | they left out what a key seemed to settle (`false_keys`) |
-//! | `eliminate_group_by_constant` | of `GROUP BY time, time::date` it made two columns of one name |
-//! | `propagate_empty_relation` | of the one part that is left of a UNION it took the columns by their bare names, which a filter above took for those of another table |
-//! | `FilterPushdown` | left out: it knew columns by their names, and took the time of one table for that of another |
-//! | `LimitAggregation` | it looked for NaN, which equals nothing, among the groups that it kept, and gave it the place of any other value; and made room for ten times as many as a limit allows; it kept groups from a window, and knew columns by their names |
-//! | `ProjectionPushdown` | what is asked of some rows was computed for all: `a / b` below the filter `b > 0` |
-//! | `LimitPushdown` | a sort that knows its limit keeps as many rows in memory, and cannot put them on disk |
+//! `SELECT * FROM (SELECT 'a' AS k, count(*) FROM (VALUES (1)) UNION ALL SELECT 'b', count(*) FROM
+//! (VALUES (1))) WHERE k = 'a'`
+//!
+//! Stock DataFusion returns an extra row ('b', 0). The affected rules are:
+//!
+//! - `simplify_expressions` loses NULL when it merges two `IN` lists (see `in_list`).
+//! - `push_down_filter` has the problem above, and treats `5 = v` as different from `v = 5` (see
+//!   `commuted_comparison`).
+//! - `eliminate_cross_join` applies the NULL-equals-NULL semantics of one join to all joins.
+//!   `extract_equijoin_predicate` does the same to the conditions of one join.
+//! - `decorrelate_predicate_subquery`, `scalar_subquery_to_join` and `decorrelate_lateral_join`
+//!   confuse columns with the same name, and a column with an expression over it (see
+//!   `duplicate_columns`).
+//! - `common_sub_expression_eliminate` evaluates a repeated fallible subexpression of a filter for
+//!   all rows (see `short_circuit`).
+//! - `replace_distinct_aggregate`, `eliminate_join`, `eliminate_duplicated_expr` and
+//!   `optimize_projections` rely on invalid keys (see `functional_deps`).
+//! - `eliminate_group_by_constant` turns `GROUP BY time, time::date` into two columns with the same
+//!   name.
+//! - `propagate_empty_relation` selects the columns of the last remaining `UNION` input by
+//!   unqualified name, which a filter above can confuse with those of another table.
+//! - `FilterPushdown` matches columns by name and confuses the `time` columns of different tables.
+//!   It is removed.
+//! - `LimitAggregation` cannot find NaN among its groups and lets it replace any other value,
+//!   allocates ten times the limit, withholds groups from a window function, and matches columns by
+//!   name.
+//! - `ProjectionPushdown` evaluates `a / b` below the filter `b > 0`.
+//! - `LimitPushdown` turns a sort into a top-k sort, which keeps its rows in memory and cannot
+//!   spill.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -44,68 +60,69 @@ use datafusion::physical_plan::{ChildrenPropertiesMode, ExecutionPlan, Execution
 use super::conditions::{lists, may_fail, sides};
 use super::false_keys;
 use super::names::same_names;
-use super::windows::window_limits::windows_of;
+use super::windows::window_limits::window_exprs;
 
-/// Rows that a sort may keep in memory; for more it sorts all.
-const MAX_KEPT_ROWS: usize = 1_000_000;
-/// Groups that an aggregate may keep for a sort above it; for more it keeps all, as the memory pool allows.
-const MAX_KEPT_GROUPS: usize = 10_000;
+/// Maximum limit of a top-k sort. Larger limits use a full sort, which can spill.
+const MAX_TOP_K_ROWS: usize = 1_000_000;
+/// Maximum limit of a top-k aggregation. Larger limits keep all groups, subject to the memory pool.
+const MAX_TOP_K_GROUPS: usize = 10_000;
 
-pub(super) type Rule = Arc<dyn OptimizerRule + Send + Sync>;
+pub(super) type LogicalRule = Arc<dyn OptimizerRule + Send + Sync>;
 type PhysicalRule = Arc<dyn PhysicalOptimizerRule + Send + Sync>;
 
-/// DataFusion's rules for logical plans.
-pub(crate) fn optimizer_rules() -> Vec<Rule> {
+/// Returns DataFusion's logical optimizer rules, with the faulty ones wrapped.
+pub(crate) fn optimizer_rules() -> Vec<LogicalRule> {
     let mut rules = Optimizer::new().rules;
-    let all = [
-        ("simplify_expressions", lists::apart as Careful),
+    let wrappers = [
+        ("simplify_expressions", lists::simplify_without_merging as RuleWrapper),
         ("push_down_filter", push_down_filter),
         ("eliminate_cross_join", eliminate_cross_join),
         ("extract_equijoin_predicate", extract_equijoin_predicate),
-        ("decorrelate_predicate_subquery", same_names::predicates),
-        ("scalar_subquery_to_join", same_names::values),
-        ("decorrelate_lateral_join", same_names::lateral),
-        ("common_sub_expression_eliminate", common_parts),
-        ("replace_distinct_aggregate", false_keys::unknown),
-        ("eliminate_join", false_keys::unknown),
-        ("eliminate_duplicated_expr", false_keys::unknown),
-        ("optimize_projections", false_keys::unknown),
-        ("eliminate_group_by_constant", fewer_groups),
-        ("propagate_empty_relation", part_that_is_left),
+        ("decorrelate_predicate_subquery", same_names::decorrelate_predicates),
+        ("scalar_subquery_to_join", same_names::decorrelate_scalar),
+        ("decorrelate_lateral_join", same_names::decorrelate_lateral),
+        ("common_sub_expression_eliminate", eliminate_common_subexpressions),
+        ("replace_distinct_aggregate", false_keys::rewrite_without_dependencies),
+        ("eliminate_join", false_keys::rewrite_without_dependencies),
+        ("eliminate_duplicated_expr", false_keys::rewrite_without_dependencies),
+        ("optimize_projections", false_keys::rewrite_without_dependencies),
+        ("eliminate_group_by_constant", eliminate_group_by_constant),
+        ("propagate_empty_relation", propagate_empty_relation),
     ];
-    for (name, careful) in all {
-        let rule = rules.iter_mut().find(|rule| rule.name() == name).expect("DataFusion has this rule");
-        *rule = Arc::new(CarefulRule { rule: rule.clone(), careful });
+    for (name, wrapper) in wrappers {
+        let rule = rules.iter_mut().find(|rule| rule.name() == name).expect("built-in optimizer rule should exist");
+        *rule = Arc::new(WrappedRule { rule: rule.clone(), wrapper });
     }
     rules
 }
 
-/// Its rules for physical plans.
+/// Returns DataFusion's physical optimizer rules, with the faulty ones wrapped or removed.
 pub(crate) fn physical_rules() -> Vec<PhysicalRule> {
     let mut rules = PhysicalOptimizer::new().rules;
-    // By names goes `ProjectionExec::gather_filters_for_pushdown`. All filters that stay the same are where they belong already.
+    // `ProjectionExec::gather_filters_for_pushdown` matches columns by name. Static filters have
+    // already been pushed down in the logical plan.
     rules.retain(|rule| rule.name() != "FilterPushdown");
     for rule in &mut rules {
-        let careful: PhysicalRule = match rule.name() {
-            "LimitAggregation" => Arc::new(FewGroups { rule: rule.clone() }),
-            "ProjectionPushdown" => Arc::new(ComputedAbove { rule: rule.clone() }),
-            "LimitPushdown" => Arc::new(FewKept { rule: rule.clone() }),
+        let wrapper: PhysicalRule = match rule.name() {
+            "LimitAggregation" => Arc::new(SafeLimitAggregation { rule: rule.clone() }),
+            "ProjectionPushdown" => Arc::new(SafeProjectionPushdown { rule: rule.clone() }),
+            "LimitPushdown" => Arc::new(SafeLimitPushdown { rule: rule.clone() }),
             _ => continue,
         };
-        *rule = careful;
+        *rule = wrapper;
     }
     rules
 }
 
-type Careful = fn(&Rule, LogicalPlan, &dyn OptimizerConfig) -> Result<Transformed<LogicalPlan>>;
+type RuleWrapper = fn(&LogicalRule, LogicalPlan, &dyn OptimizerConfig) -> Result<Transformed<LogicalPlan>>;
 
 #[derive(Debug)]
-struct CarefulRule {
-    rule: Rule,
-    careful: Careful,
+struct WrappedRule {
+    rule: LogicalRule,
+    wrapper: RuleWrapper,
 }
 
-impl OptimizerRule for CarefulRule {
+impl OptimizerRule for WrappedRule {
     fn name(&self) -> &str {
         self.rule.name()
     }
@@ -115,18 +132,18 @@ impl OptimizerRule for CarefulRule {
     }
 
     fn rewrite(&self, plan: LogicalPlan, config: &dyn OptimizerConfig) -> Result<Transformed<LogicalPlan>> {
-        (self.careful)(&self.rule, plan, config)
+        (self.wrapper)(&self.rule, plan, config)
     }
 }
 
-fn push_down_filter(rule: &Rule, plan: LogicalPlan, config: &dyn OptimizerConfig) -> Result<Transformed<LogicalPlan>> {
-    sides::columns_left(plan)?.transform_data(|plan| not_below_aggregates(rule, plan, config))
+fn push_down_filter(rule: &LogicalRule, plan: LogicalPlan, config: &dyn OptimizerConfig) -> Result<Transformed<LogicalPlan>> {
+    sides::normalize_stacked_filters(plan)?.transform_data(|plan| push_down_unless_aggregate(rule, plan, config))
 }
 
-/// Conditions without columns stay above an aggregate that has a row for nothing; above grouping sets all do.
-fn not_below_aggregates(rule: &Rule, plan: LogicalPlan, config: &dyn OptimizerConfig) -> Result<Transformed<LogicalPlan>> {
+/// Keeps constant predicates above an ungrouped aggregate, and all predicates above grouping sets.
+fn push_down_unless_aggregate(rule: &LogicalRule, plan: LogicalPlan, config: &dyn OptimizerConfig) -> Result<Transformed<LogicalPlan>> {
     let LogicalPlan::Filter(filter) = plan else { return rule.rewrite(plan, config) };
-    // Filters above each other become one.
+    // The rule merges stacked filters, so consider all of them.
     let (mut below, mut predicates) = (filter.input.as_ref(), vec![&filter.predicate]);
     while let LogicalPlan::Filter(lower) = below {
         below = lower.input.as_ref();
@@ -142,32 +159,32 @@ fn not_below_aggregates(rule: &Rule, plan: LogicalPlan, config: &dyn OptimizerCo
     if !group_expr.is_empty() || !predicates.into_iter().flat_map(split_conjunction).any(is_constant) {
         return rule.rewrite(LogicalPlan::Filter(filter), config);
     }
-    // Without groups there is nothing that the other conditions could go below either.
+    // Without group keys, the other predicates could not be pushed down either.
     Ok(Transformed::no(LogicalPlan::Filter(filter)))
 }
 
-/// Each part of the plan that has no join where NULL = NULL is looked at by itself.
-fn eliminate_cross_join(rule: &Rule, plan: LogicalPlan, config: &dyn OptimizerConfig) -> Result<Transformed<LogicalPlan>> {
-    let mut finds_null = false;
-    plan.apply_with_subqueries(|step| {
-        finds_null |= matches!(step, LogicalPlan::Join(join) if join.null_equality == NullEquality::NullEqualsNull);
-        Ok(if finds_null { TreeNodeRecursion::Stop } else { TreeNodeRecursion::Continue })
+/// Applies the rule separately to each subtree that has no NULL-equals-NULL join.
+fn eliminate_cross_join(rule: &LogicalRule, plan: LogicalPlan, config: &dyn OptimizerConfig) -> Result<Transformed<LogicalPlan>> {
+    let mut has_null_equality = false;
+    plan.apply_with_subqueries(|operator| {
+        has_null_equality |= matches!(operator, LogicalPlan::Join(join) if join.null_equality == NullEquality::NullEqualsNull);
+        Ok(if has_null_equality { TreeNodeRecursion::Stop } else { TreeNodeRecursion::Continue })
     })?;
-    if !finds_null {
+    if !has_null_equality {
         return rule.rewrite(plan, config);
     }
     let plan = plan.map_children(|input| eliminate_cross_join(rule, input, config))?;
     if plan.transformed { plan.map_data(LogicalPlan::recompute_schema) } else { Ok(plan) }
 }
 
-fn extract_equijoin_predicate(rule: &Rule, plan: LogicalPlan, config: &dyn OptimizerConfig) -> Result<Transformed<LogicalPlan>> {
+fn extract_equijoin_predicate(rule: &LogicalRule, plan: LogicalPlan, config: &dyn OptimizerConfig) -> Result<Transformed<LogicalPlan>> {
     match &plan {
         LogicalPlan::Join(join) if join.null_equality == NullEquality::NullEqualsNull => Ok(Transformed::no(plan)),
         _ => rule.rewrite(plan, config),
     }
 }
 
-fn fewer_groups(rule: &Rule, plan: LogicalPlan, config: &dyn OptimizerConfig) -> Result<Transformed<LogicalPlan>> {
+fn eliminate_group_by_constant(rule: &LogicalRule, plan: LogicalPlan, config: &dyn OptimizerConfig) -> Result<Transformed<LogicalPlan>> {
     let is_cast = |group: &Expr| matches!(group, Expr::Cast(_) | Expr::TryCast(_));
     match &plan {
         LogicalPlan::Aggregate(aggregate) if aggregate.group_expr.iter().any(is_cast) => Ok(Transformed::no(plan)),
@@ -175,31 +192,36 @@ fn fewer_groups(rule: &Rule, plan: LogicalPlan, config: &dyn OptimizerConfig) ->
     }
 }
 
-/// A UNION of which one part has rows is that part, with its columns taken by their places.
-fn part_that_is_left(rule: &Rule, plan: LogicalPlan, config: &dyn OptimizerConfig) -> Result<Transformed<LogicalPlan>> {
+/// Replaces a `UNION` that has one non-empty input with that input, matching columns by position.
+fn propagate_empty_relation(rule: &LogicalRule, plan: LogicalPlan, config: &dyn OptimizerConfig) -> Result<Transformed<LogicalPlan>> {
     let LogicalPlan::Union(union) = &plan else { return rule.rewrite(plan, config) };
-    let may_have_rows = |part: &&Arc<LogicalPlan>| !matches!(part.as_ref(), LogicalPlan::EmptyRelation(empty) if !empty.produce_one_row);
-    let [part] = union.inputs.iter().filter(may_have_rows).collect::<Vec<_>>()[..] else { return rule.rewrite(plan, config) };
-    if *part.schema() == union.schema {
+    let may_have_rows = |input: &&Arc<LogicalPlan>| !matches!(input.as_ref(), LogicalPlan::EmptyRelation(empty) if !empty.produce_one_row);
+    let [input] = union.inputs.iter().filter(may_have_rows).collect::<Vec<_>>()[..] else { return rule.rewrite(plan, config) };
+    if *input.schema() == union.schema {
         return rule.rewrite(plan, config);
     }
-    let columns = part.schema().iter().zip(union.schema.iter());
+    let columns = input.schema().iter().zip(union.schema.iter());
     let columns = columns.map(|(column, (table, field))| Expr::from(column).alias_qualified(table.cloned(), field.name())).collect();
-    Ok(Transformed::yes(LogicalPlan::Projection(Projection::try_new_with_schema(columns, part.clone(), union.schema.clone())?)))
+    Ok(Transformed::yes(LogicalPlan::Projection(Projection::try_new_with_schema(columns, input.clone(), union.schema.clone())?)))
 }
 
-/// The rule goes through the whole plan by itself.
-fn common_parts(rule: &Rule, plan: LogicalPlan, config: &dyn OptimizerConfig) -> Result<Transformed<LogicalPlan>> {
-    may_fail::failing_last(plan)?.transform_data(|plan| rule.rewrite(plan, config))
+/// Reorders fallible terms in the whole plan, because the rule does its own traversal.
+fn eliminate_common_subexpressions(
+    rule: &LogicalRule,
+    plan: LogicalPlan,
+    config: &dyn OptimizerConfig,
+) -> Result<Transformed<LogicalPlan>> {
+    may_fail::move_fallible_terms_last(plan)?.transform_data(|plan| rule.rewrite(plan, config))
 }
 
-/// Aggregates keep as many groups as a sort above asks for only where these are few, no floats, and come to it as they are.
+/// Wraps `LimitAggregation`. Applies it only if the limit is small, no float is involved, and the
+/// groups reach the sort unchanged.
 #[derive(Debug)]
-struct FewGroups {
+struct SafeLimitAggregation {
     rule: PhysicalRule,
 }
 
-impl PhysicalOptimizerRule for FewGroups {
+impl PhysicalOptimizerRule for SafeLimitAggregation {
     fn name(&self) -> &str {
         self.rule.name()
     }
@@ -209,29 +231,31 @@ impl PhysicalOptimizerRule for FewGroups {
     }
 
     fn optimize(&self, plan: Arc<dyn ExecutionPlan>, config: &ConfigOptions) -> Result<Arc<dyn ExecutionPlan>> {
-        let goes_wrong = plan.exists(|step| {
-            if let Some(sort) = step.downcast_ref::<SortExec>() {
-                return Ok(sort.fetch().is_some_and(|groups| groups > MAX_KEPT_GROUPS));
+        let is_unsafe = plan.exists(|operator| {
+            if let Some(sort) = operator.downcast_ref::<SortExec>() {
+                return Ok(sort.fetch().is_some_and(|groups| groups > MAX_TOP_K_GROUPS));
             }
-            if let Some(projection) = step.downcast_ref::<ProjectionExec>() {
-                return Ok(reuses_a_name(projection));
+            if let Some(projection) = operator.downcast_ref::<ProjectionExec>() {
+                return Ok(shadows_input_column(projection));
             }
-            let Some(aggregate) = step.downcast_ref::<AggregateExec>() else { return Ok(!windows_of(step).is_empty()) };
+            let Some(aggregate) = operator.downcast_ref::<AggregateExec>() else { return Ok(!window_exprs(operator).is_empty()) };
             let schema = aggregate.input_schema();
             let groups = aggregate.group_expr().expr().iter().filter_map(|(group, _)| group.data_type(&schema).ok());
-            let extreme = aggregate.get_minmax_desc().map(|(value, _)| value.data_type().clone());
-            Ok(groups.chain(extreme).any(|kind| kind.is_floating()))
+            let min_max_type = aggregate.get_minmax_desc().map(|(value, _)| value.data_type().clone());
+            Ok(groups.chain(min_max_type).any(|data_type| data_type.is_floating()))
         })?;
-        if goes_wrong { Ok(plan) } else { self.rule.optimize(plan, config) }
+        if is_unsafe { Ok(plan) } else { self.rule.optimize(plan, config) }
     }
 }
 
-/// Whether a projection gives something the name that another column has below it: `100 - v AS v`.
-fn reuses_a_name(projection: &ProjectionExec) -> bool {
-    let is_new = |made: &&ProjectionExpr| made.expr.downcast_ref::<Column>().is_none_or(|column| column.name() != made.alias);
-    let names: HashSet<&str> = projection.expr().iter().filter(is_new).map(|made| made.alias.as_str()).collect();
+/// Returns whether a projection reuses the name of a different column below it, as in
+/// `100 - v AS v`.
+fn shadows_input_column(projection: &ProjectionExec) -> bool {
+    let is_new =
+        |projected: &&ProjectionExpr| projected.expr.downcast_ref::<Column>().is_none_or(|column| column.name() != projected.alias);
+    let names: HashSet<&str> = projection.expr().iter().filter(is_new).map(|projected| projected.alias.as_str()).collect();
     let mut below = projection.input();
-    // An aggregate's columns are the last that the rule looks at.
+    // The rule does not look below an aggregate.
     while !below.schema().fields().iter().any(|field| names.contains(field.name().as_str())) {
         match below.children()[..] {
             [input] if !below.is::<AggregateExec>() => below = input,
@@ -241,13 +265,13 @@ fn reuses_a_name(projection: &ProjectionExec) -> bool {
     true
 }
 
-/// Projections that compute stay above what leaves rows out.
+/// Wraps `ProjectionPushdown`. Keeps computing projections above filters and limits.
 #[derive(Debug)]
-struct ComputedAbove {
+struct SafeProjectionPushdown {
     rule: PhysicalRule,
 }
 
-impl PhysicalOptimizerRule for ComputedAbove {
+impl PhysicalOptimizerRule for SafeProjectionPushdown {
     fn name(&self) -> &str {
         self.rule.name()
     }
@@ -257,77 +281,81 @@ impl PhysicalOptimizerRule for ComputedAbove {
     }
 
     fn optimize(&self, plan: Arc<dyn ExecutionPlan>, config: &ConfigOptions) -> Result<Arc<dyn ExecutionPlan>> {
-        let plan = plan.transform_up(|step| {
-            let filter = step.downcast_ref::<NestedLoopJoinExec>().and_then(NestedLoopJoinExec::filter);
-            match filter.is_some_and(|filter| !chooses(filter)) {
-                true => self.alone(step, config).map(Transformed::yes),
-                false => Ok(Transformed::no(step)),
+        let plan = plan.transform_up(|operator| {
+            let filter = operator.downcast_ref::<NestedLoopJoinExec>().and_then(NestedLoopJoinExec::filter);
+            match filter.is_some_and(|filter| !has_cross_side_case(filter)) {
+                true => self.optimize_join_only(operator, config).map(Transformed::yes),
+                false => Ok(Transformed::no(operator)),
             }
         })?;
-        Ok(plan.data.transform_down(projected)?.data)
+        Ok(plan.data.transform_down(push_down_projection)?.data)
     }
 }
 
-impl ComputedAbove {
-    /// What the rule makes of a join without its inputs: what the condition says of one of them is computed below.
-    fn alone(&self, join: Arc<dyn ExecutionPlan>, config: &ConfigOptions) -> Result<Arc<dyn ExecutionPlan>> {
+impl SafeProjectionPushdown {
+    /// Applies the rule to a join without descending into its inputs. This moves single-side
+    /// subexpressions of the join filter below the join.
+    fn optimize_join_only(&self, join: Arc<dyn ExecutionPlan>, config: &ConfigOptions) -> Result<Arc<dyn ExecutionPlan>> {
         let inputs: Vec<_> = join.children().into_iter().cloned().collect();
-        let hidden = inputs.iter().map(|input| Arc::new(EmptyExec::new(input.schema())) as Arc<dyn ExecutionPlan>).collect();
-        let join = join.replace_children(hidden, ReplaceChildrenOptions::new(ChildrenPropertiesMode::Recompute))?;
+        let placeholders = inputs.iter().map(|input| Arc::new(EmptyExec::new(input.schema())) as Arc<dyn ExecutionPlan>).collect();
+        let join = join.replace_children(placeholders, ReplaceChildrenOptions::new(ChildrenPropertiesMode::Recompute))?;
         let mut inputs = inputs.into_iter();
-        let shown = self.rule.optimize(join, config)?.transform_up(|step| {
-            Ok(match step.is::<EmptyExec>() {
-                true => Transformed::yes(inputs.next().expect("a join has as many inputs as before")),
-                false => Transformed::no(step),
+        let restored = self.rule.optimize(join, config)?.transform_up(|operator| {
+            Ok(match operator.is::<EmptyExec>() {
+                true => Transformed::yes(inputs.next().expect("the rule preserves the number of join inputs")),
+                false => Transformed::no(operator),
             })
         })?;
-        Ok(shown.data)
+        Ok(restored.data)
     }
 }
 
-/// Whether a condition has a CASE over both inputs: it says for which rows its parts are computed.
-fn chooses(filter: &JoinFilter) -> bool {
-    let is_of = |part: &Arc<dyn PhysicalExpr>, side: JoinSide| {
-        collect_columns(part).iter().any(|column| filter.column_indices()[column.index()].side == side)
+/// Returns whether a join filter has a `CASE` over both inputs, which guards the evaluation of its
+/// branches.
+fn has_cross_side_case(filter: &JoinFilter) -> bool {
+    let uses_side = |expr: &Arc<dyn PhysicalExpr>, side: JoinSide| {
+        collect_columns(expr).iter().any(|column| filter.column_indices()[column.index()].side == side)
     };
-    let chooses = |part: &Arc<dyn PhysicalExpr>| part.is::<CaseExpr>() && is_of(part, JoinSide::Left) && is_of(part, JoinSide::Right);
-    filter.expression().exists(|part| Ok(chooses(part))).unwrap_or(true)
+    let is_cross_side_case =
+        |expr: &Arc<dyn PhysicalExpr>| expr.is::<CaseExpr>() && uses_side(expr, JoinSide::Left) && uses_side(expr, JoinSide::Right);
+    filter.expression().exists(|expr| Ok(is_cross_side_case(expr))).unwrap_or(true)
 }
 
-/// A projection where it belongs: only the choice of columns goes below what leaves rows out.
-fn projected(step: Arc<dyn ExecutionPlan>) -> Result<Transformed<Arc<dyn ExecutionPlan>>> {
-    let Some(projection) = step.downcast_ref::<ProjectionExec>() else { return Ok(Transformed::no(step)) };
-    let computes = projection.expr().iter().any(|column| !column.expr.is::<Column>() && !column.expr.is::<Literal>());
+/// Pushes a projection down. Only column selection may move below a filter or limit.
+fn push_down_projection(operator: Arc<dyn ExecutionPlan>) -> Result<Transformed<Arc<dyn ExecutionPlan>>> {
+    let Some(projection) = operator.downcast_ref::<ProjectionExec>() else { return Ok(Transformed::no(operator)) };
+    let has_computation = projection.expr().iter().any(|column| !column.expr.is::<Column>() && !column.expr.is::<Literal>());
     let filter = projection.input().downcast_ref::<FilterExec>();
-    let stays = match filter {
-        // Of a filter that chooses columns itself DataFusion would take others.
-        Some(filter) => computes || filter.projection().is_some() || loses_the_spread(projection),
-        None => computes && projection.input().fetch().is_some(),
+    let must_stay = match filter {
+        // DataFusion picks the wrong columns if the filter has its own projection.
+        Some(filter) => has_computation || filter.projection().is_some() || drops_partition_key(projection),
+        None => has_computation && projection.input().fetch().is_some(),
     };
-    if !stays {
-        return remove_unnecessary_projections(step);
+    if !must_stay {
+        return remove_unnecessary_projections(operator);
     }
     let narrower = match filter {
         Some(filter) => try_embed_projection(projection, filter)?.filter(|narrower| narrower.schema() == projection.schema()),
         None => None,
     };
-    Ok(narrower.map_or_else(|| Transformed::no(step), Transformed::yes))
+    Ok(narrower.map_or_else(|| Transformed::no(operator), Transformed::yes))
 }
 
-/// Whether a projection leaves out a column by which the rows of its input are spread. Above a filter that may be made up for by one that
-/// is equal to it; below it not, and the plan would be refused.
-fn loses_the_spread(projection: &ProjectionExec) -> bool {
+/// Returns whether a projection drops a hash partitioning key of its input. Above a filter an equal
+/// column may substitute for the key; below it there is none, and the plan would fail validation.
+fn drops_partition_key(projection: &ProjectionExec) -> bool {
     let Partitioning::Hash(keys, _) = projection.input().output_partitioning() else { return false };
     keys.iter().any(|key| projection.expr().iter().all(|column| !column.expr.eq(key)))
 }
 
-/// Sorts whose limit is large sort all, and what is too much is cut off.
+/// Wraps `LimitPushdown`. Replaces a top-k sort that has a large limit with a full sort and a
+/// limit.
 #[derive(Debug)]
-struct FewKept {
+struct SafeLimitPushdown {
     rule: PhysicalRule,
 }
 
-impl PhysicalOptimizerRule for FewKept {
+impl PhysicalOptimizerRule for SafeLimitPushdown {
     fn name(&self) -> &str {
         self.rule.name()
     }
@@ -337,12 +365,12 @@ impl PhysicalOptimizerRule for FewKept {
     }
 
     fn optimize(&self, plan: Arc<dyn ExecutionPlan>, config: &ConfigOptions) -> Result<Arc<dyn ExecutionPlan>> {
-        let plan = self.rule.optimize(plan, config)?.transform_up(|step| {
-            Ok(match step.downcast_ref::<SortExec>().map(|sort| (sort, sort.fetch())) {
-                Some((sort, Some(rows))) if rows > MAX_KEPT_ROWS => {
+        let plan = self.rule.optimize(plan, config)?.transform_up(|operator| {
+            Ok(match operator.downcast_ref::<SortExec>().map(|sort| (sort, sort.fetch())) {
+                Some((sort, Some(rows))) if rows > MAX_TOP_K_ROWS => {
                     Transformed::yes(Arc::new(LocalLimitExec::new(Arc::new(sort.with_fetch(None)), rows)) as Arc<dyn ExecutionPlan>)
                 }
-                _ => Transformed::no(step),
+                _ => Transformed::no(operator),
             })
         })?;
         Ok(plan.data)

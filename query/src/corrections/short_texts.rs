@@ -1,21 +1,25 @@
-//! `x::VARCHAR(255)`: a text of at most 255 characters.
+//! Truncates strings that are cast to `VARCHAR(n)` or `CHAR(n)`, which is common in generated SQL.
 //!
-//! DataFusion reads over the length, and generated statements are full of them. Here the text is cut by `left`.
+//! DataFusion 55.2 ignores the length:
+//!
+//! `SELECT 'abcdef'::VARCHAR(3)`
+//!
+//! Stock DataFusion returns 'abcdef'. Here the cast is wrapped in `left`.
 
 use std::ops::ControlFlow;
 
 use datafusion::sql::sqlparser::ast::{CharacterLength, DataType, Expr, Statement, Value, VisitMut, VisitorMut};
 
-use super::call;
+use super::function_call;
 
-/// Cuts each text that is cast to one with a length.
-pub(crate) fn write_out(statement: &mut Statement) {
-    let _ = statement.visit(&mut Texts);
+/// Wraps each cast to a length-limited string type in `left`.
+pub(crate) fn truncate_varchar_casts(statement: &mut Statement) {
+    let _ = statement.visit(&mut VarcharCastRewriter);
 }
 
-struct Texts;
+struct VarcharCastRewriter;
 
-impl VisitorMut for Texts {
+impl VisitorMut for VarcharCastRewriter {
     type Break = ();
 
     fn post_visit_expr(&mut self, expression: &mut Expr) -> ControlFlow<()> {
@@ -23,7 +27,7 @@ impl VisitorMut for Texts {
             && let Some(CharacterLength::IntegerLength { length, .. }) = length.take()
         {
             let length = Expr::value(Value::Number(length.to_string(), false));
-            *expression = call("left", [expression.clone(), length]);
+            *expression = function_call("left", [expression.clone(), length]);
         }
         ControlFlow::Continue(())
     }

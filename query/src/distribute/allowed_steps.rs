@@ -1,7 +1,7 @@
-//! May a peer have this step run? Only what reads our shards and computes: every other step is refused.
+//! Allowlist of the operators that a peer may run on this node: shard scans and pure computation.
 //!
-//! A plan from a peer is data from outside (an older or newer program, a stolen secret): a step that reads or writes files,
-//! or that is not known here, never runs.
+//! A plan from a peer is untrusted input. It may come from another version, or from an attacker
+//! with the cluster secret. Unknown operators and operators that read or write files never run.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use datafusion::datasource::memory::MemorySourceConfig;
 use datafusion::datasource::source::DataSourceExec;
 use datafusion::physical_plan::ExecutionPlan;
 
-const ALLOWED: [&str; 39] = [
+const ALLOWED_OPERATORS: [&str; 39] = [
     "AggregateExec",
     "BoundedWindowAggExec",
     "BroadcastExec",
@@ -24,7 +24,7 @@ const ALLOWED: [&str; 39] = [
     "DistributedLeafExec",
     "EmptyExec",
     "FilterExec",
-    "ForgetExec",
+    "ResetPropertiesExec",
     "GlobalLimitExec",
     "HashJoinExec",
     "InterleaveExec",
@@ -53,16 +53,17 @@ const ALLOWED: [&str; 39] = [
     "WorkTableExec",
 ];
 
-/// Refuses a plan with any other step in it.
-pub(crate) fn check(plan: &Arc<dyn ExecutionPlan>) -> Result<()> {
-    plan.apply(|step| {
-        // `SortExec(TopK)` is a SortExec.
-        let name = step.name().split('(').next().unwrap_or_default();
-        // Rows that came with the plan.
-        let rows = step.downcast_ref::<DataSourceExec>().is_some_and(|s| s.data_source().downcast_ref::<MemorySourceConfig>().is_some());
-        match ALLOWED.contains(&name) || rows {
+/// Rejects a plan that contains an operator outside the allowlist.
+pub(crate) fn ensure_allowed(plan: &Arc<dyn ExecutionPlan>) -> Result<()> {
+    plan.apply(|operator| {
+        // `SortExec(TopK)` counts as `SortExec`.
+        let name = operator.name().split('(').next().unwrap_or_default();
+        // In-memory rows embedded in the plan are allowed.
+        let is_inline_data =
+            operator.downcast_ref::<DataSourceExec>().is_some_and(|s| s.data_source().downcast_ref::<MemorySourceConfig>().is_some());
+        match ALLOWED_OPERATORS.contains(&name) || is_inline_data {
             true => Ok(TreeNodeRecursion::Continue),
-            false => Err(DataFusionError::Plan(format!("a peer may not have {name} run here"))),
+            false => Err(DataFusionError::Plan(format!("operator {name} is not allowed in a plan from a peer"))),
         }
     })
     .map(|_| ())
@@ -79,15 +80,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_step_that_reads_files_is_refused_wherever_it_stands() {
+    fn file_scan_is_rejected_anywhere_in_the_plan() {
         let schema = Arc::new(Schema::empty());
         let source = Arc::new(JsonSource::new(schema.clone()));
         let files = FileScanConfigBuilder::new(ObjectStoreUrl::local_filesystem(), source).build();
         let files: Arc<dyn ExecutionPlan> = DataSourceExec::from_data_source(files);
-        assert!(check(&files).is_err());
-        let below: Arc<dyn ExecutionPlan> = Arc::new(CoalescePartitionsExec::new(files));
-        assert!(check(&below).unwrap_err().to_string().contains("DataSourceExec"));
-        let fine: Arc<dyn ExecutionPlan> = Arc::new(CoalescePartitionsExec::new(Arc::new(EmptyExec::new(schema))));
-        assert!(check(&fine).is_ok());
+        assert!(ensure_allowed(&files).is_err());
+        let nested: Arc<dyn ExecutionPlan> = Arc::new(CoalescePartitionsExec::new(files));
+        assert!(ensure_allowed(&nested).unwrap_err().to_string().contains("DataSourceExec"));
+        let allowed: Arc<dyn ExecutionPlan> = Arc::new(CoalescePartitionsExec::new(Arc::new(EmptyExec::new(schema))));
+        assert!(ensure_allowed(&allowed).is_ok());
     }
 }

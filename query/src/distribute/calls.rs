@@ -1,11 +1,12 @@
-//! Asking another node: to run a statement or a task, to read a shard, to tell its queries or the lines that it refused, to end a query.
+//! Client for the query RPCs: run a statement or a task, scan a shard, list queries or rejected
+//! lines, and kill a query.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cluster::peer::{Lane, whole};
+use cluster::peer::{ConnectionClass, full_body};
 use cluster::{Cluster, NodeInfo, NodeState};
 use datafusion::arrow::datatypes::SchemaRef;
 use futures::future::join_all;
@@ -17,209 +18,224 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::Result;
-use crate::distribute::head::Head;
-use crate::distribute::leaf::Leaf;
-use crate::distribute::rows::{self, Arriving, Batches};
-use crate::engine::{Parameter, numbers_of};
+use crate::distribute::head::QueryHeaders;
+use crate::distribute::leaf::ScanSpec;
+use crate::distribute::rows::{self, BatchDecoder, BatchStream};
+use crate::engine::{Parameter, query_id_range};
 use crate::error::Error;
-use crate::error::told::Told;
-use crate::running::Seen;
-use crate::scope::Scope;
-use crate::sources::RefusedLine;
+use crate::error::told::WireError;
+use crate::running::QueryInfo;
+use crate::scope::QueryContext;
+use crate::sources::RejectedLineRow;
 
-/// Runs a statement and answers its rows.
-pub(crate) const RUN: &str = "/query/v1/run";
-/// Runs a stage's task and answers its rows.
-pub(crate) const TASK: &str = "/query/v1/task";
-/// Answers nothing, where the program knows [`TASK`].
-pub(crate) const RUNS_TASKS: &str = "/query/v1/runs-tasks";
-/// Reads a shard and answers its rows.
-pub(crate) const SCAN: &str = "/query/v1/scan";
-/// Stands in the head of a scan's or a task's answer: how old its rows are, in milliseconds. Who has all rows it wants leaves before the end.
-pub(crate) const LAG: HeaderName = HeaderName::from_static("alluvium-lag-ms");
-/// The same for the rows that a task has scanned until then.
-pub(crate) const SCANNED: HeaderName = HeaderName::from_static("alluvium-rows-scanned");
-/// Keeps a query's read points while the answer, which has nothing in it, is not over.
-pub(crate) const VISIT: &str = "/query/v1/visit";
-/// Tells the queries of a node.
-pub(crate) const QUERIES: &str = "/query/v1/queries";
-/// Ends a query.
-pub(crate) const KILL: &str = "/query/v1/kill";
-/// Tells the newest lines that a node has refused, so many at most.
-pub(crate) const REFUSED: &str = "/query/v1/refused";
+/// Runs a statement and returns its rows.
+pub(crate) const RUN_PATH: &str = "/query/v1/run";
+/// Runs one task of a stage and returns its rows.
+pub(crate) const TASK_PATH: &str = "/query/v1/task";
+/// Capability probe. Returns an empty 200 response if the node supports [`TASK_PATH`].
+pub(crate) const SUPPORTS_TASKS_PATH: &str = "/query/v1/runs-tasks";
+/// Scans one shard and returns its rows.
+pub(crate) const SCAN_PATH: &str = "/query/v1/scan";
+/// Response header of a scan or task: staleness of the rows in milliseconds. It is a header because
+/// a client that has enough rows disconnects before the trailers.
+pub(crate) const LAG_HEADER: HeaderName = HeaderName::from_static("alluvium-lag-ms");
+/// Response header of a task: the number of rows scanned before the headers were sent.
+pub(crate) const ROWS_SCANNED_HEADER: HeaderName = HeaderName::from_static("alluvium-rows-scanned");
+/// Pins a query's read views for as long as the empty response body stays open.
+pub(crate) const PIN_CONTEXT_PATH: &str = "/query/v1/visit";
+/// Lists the queries of a node.
+pub(crate) const QUERIES_PATH: &str = "/query/v1/queries";
+/// Kills a query.
+pub(crate) const KILL_PATH: &str = "/query/v1/kill";
+/// Returns the lines that a node rejected most recently, up to a requested count.
+pub(crate) const REJECTED_LINES_PATH: &str = "/query/v1/refused";
 
-/// What a node answers to a path that its program does not know.
-pub(crate) const NOT_ASKED: &str = "queries are not asked that";
+/// Response body for an unknown path. It is part of the protocol: [`supports_tasks`] compares it.
+pub(crate) const UNKNOWN_PATH_BODY: &str = "queries are not asked that";
 
-/// Refused lines that other nodes are asked for, all together.
-const MAX_REFUSED_LINES: usize = 10_000;
-/// How long a node may take to tell its queries or refused lines.
-const TELL_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a query waits to hear whether a node runs tasks: the engine's channels find out what is the matter with one that is silent.
-const RUNS_TASKS_TIMEOUT: Duration = Duration::from_millis(500);
-/// Bytes of an answer that is not rows.
-const MAX_ANSWER_BYTES: usize = 16 << 20;
+/// Maximum number of rejected lines requested from all other nodes together.
+const MAX_REJECTED_LINES: usize = 10_000;
+/// Timeout for listing the queries or rejected lines of a node.
+const BROADCAST_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout of the capability probe. If it expires, the query uses datafusion-distributed's
+/// channels, which detect a failed node.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+/// Maximum size of a response body that does not carry rows.
+const MAX_RESPONSE_BYTES: usize = 16 << 20;
 
-/// A statement for another node.
+/// Request body of [`RUN_PATH`].
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Statement {
+pub(crate) struct RunRequest {
     pub sql: String,
     pub parameters: BTreeMap<String, Parameter>,
 }
 
-/// A node's name, for messages.
-pub(crate) fn name_of(cluster: &Cluster, node: NodeId) -> String {
+/// Returns a node's name, for error messages.
+pub(crate) fn node_label(cluster: &Cluster, node: NodeId) -> String {
     cluster.node(node).map_or_else(|| format!("node {node}"), |n| format!("node {}", n.name))
 }
 
-/// An error that says which node was lost.
-pub(crate) fn lost(cluster: &Cluster, node: NodeId, why: &dyn std::fmt::Display) -> Error {
-    Error::Lost { node: Some(node), why: format!("{} was lost: {why}", name_of(cluster, node)) }
+/// Creates an [`Error::NodeLost`] that names `node`.
+pub(crate) fn node_lost_error(cluster: &Cluster, node: NodeId, reason: &dyn std::fmt::Display) -> Error {
+    Error::NodeLost { node: Some(node), reason: format!("{} is unreachable: {reason}", node_label(cluster, node)) }
 }
 
-async fn send(scope: &Scope, node: NodeId, lane: Lane, path: &str, body: Bytes) -> Result<Response<Incoming>> {
-    let peers = scope.cluster.peers().ok_or_else(|| lost(&scope.cluster, node, &"this node is alone"))?;
-    let mut request = Request::post(path).body(whole(body)).expect("a path of ours is a path");
-    *request.headers_mut() = Head::of(scope).headers();
-    peers.send(node, lane, request).await.map_err(|e| lost(&scope.cluster, node, &e))
+async fn send(query_ctx: &QueryContext, node: NodeId, class: ConnectionClass, path: &str, body: Bytes) -> Result<Response<Incoming>> {
+    let peers = query_ctx.cluster.peers().ok_or_else(|| node_lost_error(&query_ctx.cluster, node, &"this node is standalone"))?;
+    let mut request = Request::post(path).body(full_body(body)).expect("RPC paths are valid URIs");
+    *request.headers_mut() = QueryHeaders::from_context(query_ctx).to_headers();
+    peers.send(node, class, request).await.map_err(|e| node_lost_error(&query_ctx.cluster, node, &e))
 }
 
-/// The same; an answer that refuses is an error.
-async fn post(scope: &Scope, node: NodeId, lane: Lane, path: &str, body: Bytes) -> Result<Response<Incoming>> {
-    let response = send(scope, node, lane, path, body).await?;
+/// Like [`send`], but converts an error response into an [`Error`].
+async fn post(query_ctx: &QueryContext, node: NodeId, class: ConnectionClass, path: &str, body: Bytes) -> Result<Response<Incoming>> {
+    let response = send(query_ctx, node, class, path, body).await?;
     if response.status() == StatusCode::OK {
         return Ok(response);
     }
     let status = response.status();
-    let body = Limited::new(response.into_body(), MAX_ANSWER_BYTES).collect().await;
-    let body = body.map_err(|e| lost(&scope.cluster, node, &e))?.to_bytes();
-    match serde_json::from_slice::<Told>(&body) {
-        Ok(told) => Err(match told.error() {
-            Error::Lost { node: None, why } => lost(&scope.cluster, node, &why),
+    let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await;
+    let body = body.map_err(|e| node_lost_error(&query_ctx.cluster, node, &e))?.to_bytes();
+    match serde_json::from_slice::<WireError>(&body) {
+        Ok(wire_error) => Err(match wire_error.into_error() {
+            Error::NodeLost { node: None, reason } => node_lost_error(&query_ctx.cluster, node, &reason),
             other => other,
         }),
-        Err(_) => Err(lost(&scope.cluster, node, &format!("it answered {status}"))),
+        Err(_) => Err(node_lost_error(&query_ctx.cluster, node, &format!("it responded with status {status}"))),
     }
 }
 
-/// Keeps the read points of this query on a node until the answer is dropped.
-pub(crate) async fn visit(scope: &Scope, node: NodeId) -> Result<Response<Incoming>> {
-    post(scope, node, Lane::Plans, VISIT, Bytes::new()).await
+/// Pins the query's read views on `node` until the returned response is dropped.
+pub(crate) async fn pin_context(query_ctx: &QueryContext, node: NodeId) -> Result<Response<Incoming>> {
+    post(query_ctx, node, ConnectionClass::Plans, PIN_CONTEXT_PATH, Bytes::new()).await
 }
 
-/// The rows of one shard, read by another node.
-pub(crate) async fn scan(scope: Arc<Scope>, node: NodeId, leaf: Leaf) -> Result<Batches> {
-    scope.visit(node).await?;
-    let leaf = serde_json::to_vec(&leaf).expect("writing to memory");
-    let response = post(&scope, node, Lane::Plans, SCAN, leaf.into()).await?;
-    let lag_ms = figure(&response, &LAG);
-    let arriving = Arriving::new(node, name_of(&scope.cluster, node), response.into_body());
+/// Scans one shard on `node`.
+pub(crate) async fn scan_shard(query_ctx: Arc<QueryContext>, node: NodeId, spec: ScanSpec) -> Result<BatchStream> {
+    query_ctx.pin_remote(node).await?;
+    let spec = serde_json::to_vec(&spec).expect("writing to memory");
+    let response = post(&query_ctx, node, ConnectionClass::Plans, SCAN_PATH, spec.into()).await?;
+    let lag_ms = numeric_header(&response, &LAG_HEADER);
+    let decoder = BatchDecoder::new(node, node_label(&query_ctx.cluster, node), response.into_body());
     match lag_ms {
-        Some(_) => scope.aged(lag_ms),
-        // An older program tells at the end only.
-        None => scope.await_lag(),
+        Some(_) => query_ctx.record_lag(lag_ms),
+        // Older versions report staleness only in the trailers.
+        None => query_ctx.expect_remote_lag(),
     }
-    let end = move |end: &rows::End| {
+    let on_end = move |on_end: &rows::StreamStats| {
         if lag_ms.is_none() {
-            scope.lag_told(end.lag_ms);
+            query_ctx.record_remote_lag(on_end.lag_ms);
         }
     };
-    Ok(rows::stream(arriving, Arc::new(end)))
+    Ok(rows::into_stream(decoder, Arc::new(on_end)))
 }
 
-/// Whether a node's program knows [`task`]; `None`: it does not say, or not soon.
-pub(super) async fn runs_tasks(scope: &Scope, node: NodeId) -> Option<bool> {
-    let asked = async {
-        let response = send(scope, node, Lane::Plans, RUNS_TASKS, Bytes::new()).await.ok()?;
+/// Returns whether `node` supports [`TASK_PATH`], or `None` if the probe is inconclusive or times
+/// out.
+pub(super) async fn supports_tasks(query_ctx: &QueryContext, node: NodeId) -> Option<bool> {
+    let probe = async {
+        let response = send(query_ctx, node, ConnectionClass::Plans, SUPPORTS_TASKS_PATH, Bytes::new()).await.ok()?;
         if response.status() == StatusCode::OK {
             return Some(true);
         }
-        // A node that starts has nothing at this path either, and says so in other words.
-        let said = Limited::new(response.into_body(), MAX_ANSWER_BYTES).collect().await.ok()?.to_bytes();
-        (said == NOT_ASKED).then_some(false)
+        // A node that is starting up does not serve this path either, but responds with a different
+        // body.
+        let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await.ok()?.to_bytes();
+        (body == UNKNOWN_PATH_BODY).then_some(false)
     };
-    tokio::time::timeout(RUNS_TASKS_TIMEOUT, asked).await.ok()?
+    tokio::time::timeout(PROBE_TIMEOUT, probe).await.ok()?
 }
 
-/// The rows of a task, run by another node.
-pub(super) async fn task(scope: Arc<Scope>, node: NodeId, task: Bytes) -> Result<Batches> {
-    let response = post(&scope, node, Lane::Plans, TASK, task).await?;
-    let at_first = figure(&response, &SCANNED).unwrap_or(0);
-    scope.figures.scanned(at_first as usize);
-    scope.aged(figure(&response, &LAG));
-    let arriving = Arriving::new(node, name_of(&scope.cluster, node), response.into_body());
-    let end = move |end: &rows::End| scope.figures.scanned(end.rows_scanned.saturating_sub(at_first) as usize);
-    Ok(rows::stream(arriving, Arc::new(end)))
+/// Runs a serialized task on `node`.
+pub(super) async fn task(query_ctx: Arc<QueryContext>, node: NodeId, task: Bytes) -> Result<BatchStream> {
+    let response = post(&query_ctx, node, ConnectionClass::Plans, TASK_PATH, task).await?;
+    let initial_rows_scanned = numeric_header(&response, &ROWS_SCANNED_HEADER).unwrap_or(0);
+    query_ctx.stats.add_rows_scanned(initial_rows_scanned as usize);
+    query_ctx.record_lag(numeric_header(&response, &LAG_HEADER));
+    let decoder = BatchDecoder::new(node, node_label(&query_ctx.cluster, node), response.into_body());
+    let on_end = move |on_end: &rows::StreamStats| {
+        query_ctx.stats.add_rows_scanned(on_end.rows_scanned.saturating_sub(initial_rows_scanned) as usize)
+    };
+    Ok(rows::into_stream(decoder, Arc::new(on_end)))
 }
 
-fn figure(response: &Response<Incoming>, name: &HeaderName) -> Option<u64> {
+fn numeric_header(response: &Response<Incoming>, name: &HeaderName) -> Option<u64> {
     response.headers().get(name)?.to_str().ok()?.parse().ok()
 }
 
-/// The answer of a statement, run whole by another node.
-pub(crate) async fn run(scope: Arc<Scope>, node: NodeId, lane: Lane, statement: &Statement) -> Result<(SchemaRef, Batches)> {
+/// Forwards a statement to `node`, which plans and executes it.
+pub(crate) async fn run_statement(
+    query_ctx: Arc<QueryContext>,
+    node: NodeId,
+    class: ConnectionClass,
+    statement: &RunRequest,
+) -> Result<(SchemaRef, BatchStream)> {
     let statement = serde_json::to_vec(statement).expect("writing to memory");
-    let response = post(&scope, node, lane, RUN, statement.into()).await?;
-    let mut arriving = Arriving::new(node, name_of(&scope.cluster, node), response.into_body());
-    let schema = arriving.schema().await?;
-    scope.await_lag();
-    let end = move |end: &rows::End| {
-        scope.lag_told(end.lag_ms);
-        scope.figures.scanned(end.rows_scanned as usize);
-        end.shards.iter().for_each(|shard| scope.touch(*shard));
+    let response = post(&query_ctx, node, class, RUN_PATH, statement.into()).await?;
+    let mut decoder = BatchDecoder::new(node, node_label(&query_ctx.cluster, node), response.into_body());
+    let schema = decoder.schema().await?;
+    query_ctx.expect_remote_lag();
+    let on_end = move |on_end: &rows::StreamStats| {
+        query_ctx.record_remote_lag(on_end.lag_ms);
+        query_ctx.stats.add_rows_scanned(on_end.rows_scanned as usize);
+        on_end.shards.iter().for_each(|shard| query_ctx.record_shard_read(*shard));
     };
-    Ok((schema, rows::stream(arriving, Arc::new(end))))
+    Ok((schema, rows::into_stream(decoder, Arc::new(on_end))))
 }
 
-/// What each other node that is meant answers; `None` where it does not in time.
-async fn ask_others(cluster: &Cluster, is_meant: impl Fn(&NodeInfo) -> bool, path: &str, body: &str) -> Vec<(String, Option<Bytes>)> {
+/// Sends a request to every other node that matches `is_target`. The response is `None` for a node
+/// that fails or times out.
+async fn broadcast(cluster: &Cluster, is_target: impl Fn(&NodeInfo) -> bool, path: &str, body: &str) -> Vec<(String, Option<Bytes>)> {
     let Some(peers) = cluster.peers() else { return Vec::new() };
-    let others = cluster.nodes().into_iter().filter(|n| n.id != peers.me() && n.state != NodeState::Gone && is_meant(n));
-    let asked = others.map(|node| async move {
-        let call = peers.call(node.id, Lane::Asks, path, body.to_owned());
-        let answer = tokio::time::timeout(TELL_TIMEOUT, call).await;
-        (node.name, answer.ok().and_then(|answer| answer.ok()))
+    let others = cluster.nodes().into_iter().filter(|n| n.id != peers.me() && n.state != NodeState::Gone && is_target(n));
+    let requests = others.map(|node| async move {
+        let call = peers.call(node.id, ConnectionClass::Requests, path, body.to_owned());
+        let response = tokio::time::timeout(BROADCAST_TIMEOUT, call).await;
+        (node.name, response.ok().and_then(|response| response.ok()))
     });
-    join_all(asked).await
+    join_all(requests).await
 }
 
-/// The other nodes' queries, by node; those of a node that does not answer are left out.
-pub(crate) async fn queries(cluster: &Cluster) -> Vec<(String, Vec<Seen>)> {
-    told("queries", ask_others(cluster, |_| true, QUERIES, "").await)
+/// Lists the queries of the other nodes, by node name. Nodes that do not respond are omitted.
+pub(crate) async fn list_queries(cluster: &Cluster) -> Vec<(String, Vec<QueryInfo>)> {
+    parse_lists("queries", broadcast(cluster, |_| true, QUERIES_PATH, "").await)
 }
 
-/// The newest lines that other nodes have refused; those of a node that does not answer are left out.
-pub(crate) async fn refused_lines(cluster: &Cluster) -> Vec<RefusedLine> {
-    let takes_lines = |node: &NodeInfo| node.roles.ingest && node.state != NodeState::Gone;
-    let of_each = MAX_REFUSED_LINES.div_ceil(cluster.nodes().iter().filter(|node| takes_lines(node)).count().max(1));
-    let answers = ask_others(cluster, takes_lines, REFUSED, &of_each.to_string()).await;
-    told("refused lines", answers).into_iter().flat_map(|(_, lines)| lines).collect()
+/// Returns the lines that the other nodes rejected most recently. Nodes that do not respond are
+/// omitted.
+pub(crate) async fn list_rejected_lines(cluster: &Cluster) -> Vec<RejectedLineRow> {
+    let is_ingest_node = |node: &NodeInfo| node.roles.ingest && node.state != NodeState::Gone;
+    let limit_per_node = MAX_REJECTED_LINES.div_ceil(cluster.nodes().iter().filter(|node| is_ingest_node(node)).count().max(1));
+    let responses = broadcast(cluster, is_ingest_node, REJECTED_LINES_PATH, &limit_per_node.to_string()).await;
+    parse_lists("rejected lines", responses).into_iter().flat_map(|(_, lines)| lines).collect()
 }
 
-/// The lists that nodes have answered with; `what` they are of, for the log.
-fn told<T: DeserializeOwned>(what: &str, answers: Vec<(String, Option<Bytes>)>) -> Vec<(String, Vec<T>)> {
+/// Deserializes the list in each response. `description` names its contents in the log.
+fn parse_lists<T: DeserializeOwned>(description: &str, responses: Vec<(String, Option<Bytes>)>) -> Vec<(String, Vec<T>)> {
     let mut lists = Vec::new();
-    for (node, answer) in answers {
-        match answer.and_then(|answer| serde_json::from_slice(&answer).ok()) {
+    for (node, response) in responses {
+        match response.and_then(|response| serde_json::from_slice(&response).ok()) {
             Some(list) => lists.push((node, list)),
-            None => tracing::info!(node, "the {what} of a node are not shown: it does not answer"),
+            None => tracing::info!(node, "omitting {description} of an unresponsive node"),
         }
     }
     lists
 }
 
-/// Ends a query of another node.
-pub(crate) async fn kill(cluster: &Cluster, id: u64) -> Result<()> {
-    let mut silent = None;
-    for (node, answer) in ask_others(cluster, |node| numbers_of(node.id).contains(&id), KILL, &id.to_string()).await {
-        match answer {
-            Some(answer) if answer == "killed" => return Ok(()),
+/// Kills a query that runs on another node.
+pub(crate) async fn kill_query(cluster: &Cluster, id: u64) -> Result<()> {
+    let mut unresponsive_node = None;
+    for (node, response) in broadcast(cluster, |node| query_id_range(node.id).contains(&id), KILL_PATH, &id.to_string()).await {
+        match response {
+            Some(response) if response == "killed" => return Ok(()),
             Some(_) => {}
-            None => silent = Some(node),
+            None => unresponsive_node = Some(node),
         }
     }
-    Err(match silent {
-        None => Error::NoQuery { id },
-        Some(node) => Error::Later { why: format!("query {id} may run on node {node}, which does not answer: try again") },
+    Err(match unresponsive_node {
+        None => Error::QueryNotFound { id },
+        Some(node) => {
+            Error::Unavailable { reason: format!("query {id} may be running on node {node}, which is not responding: try again") }
+        }
     })
 }

@@ -1,4 +1,5 @@
-//! The way of stages to other nodes, as datafusion-distributed asks for it.
+//! Transport for datafusion-distributed: resolves worker URLs to nodes and sends its gRPC calls
+//! over the peer connections.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -6,7 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use async_trait::async_trait;
-use cluster::peer::Lane;
+use cluster::peer::ConnectionClass;
 use datafusion::common::{DataFusionError, Result};
 use datafusion::execution::SendableRecordBatchStream;
 use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
@@ -19,81 +20,91 @@ use tonic::body::Body;
 use tower::Service;
 use url::Url;
 
-use crate::distribute::calls::lost;
-use crate::error::told::Told;
-use crate::scope::Scope;
+use crate::distribute::calls::node_lost_error;
+use crate::error::told::WireError;
+use crate::scope::QueryContext;
 
-/// The request that brings a stage's task its plan, and that the task lives as long as.
-pub(super) const CHANNEL: &str = "/worker.WorkerService/CoordinatorChannel";
+/// gRPC path of the call that delivers a task's plan. The task lives for as long as this call is
+/// open.
+pub(super) const COORDINATOR_CHANNEL_PATH: &str = "/worker.WorkerService/CoordinatorChannel";
 
-/// The rows of a plan in stages, which fail as soon as a node has not taken its part. The engine looks at that when the rows have ended, and a
-/// node that has started meanwhile waits ten seconds for the plan whose rows it is asked for.
-pub(crate) fn unless_refused(rows: SendableRecordBatchStream, scope: Arc<Scope>) -> SendableRecordBatchStream {
-    let (schema, waiting) = (rows.schema(), scope.clone());
-    let rows = rows.take_until(async move { _ = waiting.plan_refused.wait().await });
-    let why = stream::once(async move { scope.plan_refused.get().map(|told| Err(told.clone().error().inside())) });
-    Box::pin(RecordBatchStreamAdapter::new(schema, rows.chain(why.filter_map(std::future::ready))))
+/// Wraps the output of a distributed plan so that it fails as soon as a node rejects its stage.
+///
+/// datafusion-distributed only checks for that after the output has ended, and a node that has
+/// restarted in the meantime waits ten seconds for the plan whose rows are requested.
+pub(crate) fn fail_on_plan_rejection(rows: SendableRecordBatchStream, query_ctx: Arc<QueryContext>) -> SendableRecordBatchStream {
+    let (schema, watched_ctx) = (rows.schema(), query_ctx.clone());
+    let rows = rows.take_until(async move { _ = watched_ctx.plan_rejection.wait().await });
+    let rejection =
+        stream::once(
+            async move { query_ctx.plan_rejection.get().map(|wire_error| Err(wire_error.clone().into_error().into_datafusion())) },
+        );
+    Box::pin(RecordBatchStreamAdapter::new(schema, rows.chain(rejection.filter_map(std::future::ready))))
 }
 
-/// A node's name among stages.
-pub(super) fn url(node: NodeId) -> Url {
-    Url::parse(&format!("http://node-{node}/")).expect("a number is a host name")
+/// Returns the worker URL of `node`.
+pub(super) fn worker_url(node: NodeId) -> Url {
+    Url::parse(&format!("http://node-{node}/")).expect("a node id forms a valid host name")
 }
 
-fn node_of(url: &Url) -> Option<NodeId> {
+fn node_from_url(url: &Url) -> Option<NodeId> {
     url.host_str()?.strip_prefix("node-")?.parse().ok().map(NodeId)
 }
 
-/// The nodes that stages can be sent to.
-pub(super) struct Urls(pub(super) Arc<[NodeId]>);
+/// Resolves the nodes that stages can be sent to.
+pub(super) struct NodeUrlResolver(pub(super) Arc<[NodeId]>);
 
-impl WorkerResolver for Urls {
+impl WorkerResolver for NodeUrlResolver {
     fn get_urls(&self) -> Result<Vec<Url>> {
-        Ok(self.0.iter().map(|node| url(*node)).collect())
+        Ok(self.0.iter().map(|node| worker_url(*node)).collect())
     }
 }
 
-/// The way to the nodes that work on a query.
-pub(super) struct Channels {
-    pub(super) scope: Arc<Scope>,
+/// Creates the gRPC clients for the nodes that work on a query.
+pub(super) struct PeerChannelResolver {
+    pub(super) query_ctx: Arc<QueryContext>,
 }
 
 #[async_trait]
-impl ChannelResolver for Channels {
+impl ChannelResolver for PeerChannelResolver {
     async fn get_worker_client_for_url(&self, url: &Url) -> Result<Box<dyn WorkerChannel>> {
-        let node = node_of(url).ok_or_else(|| DataFusionError::Internal(format!("{url} is no node of this cluster")))?;
-        Ok(grpc::create_worker_client(grpc::BoxCloneSyncChannel::new(Channel { node, scope: self.scope.clone() })))
+        let node = node_from_url(url).ok_or_else(|| DataFusionError::Internal(format!("{url} is not a node of this cluster")))?;
+        Ok(grpc::create_worker_client(grpc::BoxCloneSyncChannel::new(PeerChannel { node, query_ctx: self.query_ctx.clone() })))
     }
 }
 
-/// Requests of stages to one node. It never fails: what fails is an answer that says so and names the node.
+/// A gRPC channel to one node. It never returns a transport error: a failure becomes a gRPC status
+/// that names the node.
 #[derive(Clone)]
-struct Channel {
+struct PeerChannel {
     node: NodeId,
-    scope: Arc<Scope>,
+    query_ctx: Arc<QueryContext>,
 }
 
-impl Channel {
-    fn lost(&self, why: &dyn std::fmt::Display) -> tonic::Status {
-        tonic::Status::unavailable(Told::of(&lost(&self.scope.cluster, self.node, why)).text())
+impl PeerChannel {
+    fn node_lost_status(&self, reason: &dyn std::fmt::Display) -> tonic::Status {
+        tonic::Status::unavailable(WireError::from_error(&node_lost_error(&self.query_ctx.cluster, self.node, reason)).encode())
     }
 
     async fn send(self, request: Request<Body>) -> Response<Body> {
-        let Some(peers) = self.scope.cluster.peers() else { return self.lost(&"this node is alone").into_http() };
+        let Some(peers) = self.query_ctx.cluster.peers() else { return self.node_lost_status(&"this node is standalone").into_http() };
         let request = request.map(|body| body.map_err(std::io::Error::other).boxed_unsync());
-        match peers.send(self.node, Lane::Plans, request).await {
-            // Answers of stages say 200 whatever they say. Anything else is no answer of a stage: the node starts or stops.
-            Ok(response) if response.status() != StatusCode::OK => self.lost(&format!("it answered {}", response.status())).into_http(),
+        match peers.send(self.node, ConnectionClass::Plans, request).await {
+            // gRPC responses have status 200 even for errors. Any other status means that the node
+            // is starting or shutting down.
+            Ok(response) if response.status() != StatusCode::OK => {
+                self.node_lost_status(&format!("it responded with status {}", response.status())).into_http()
+            }
             Ok(response) => response.map(|body| {
                 let this = self.clone();
-                Body::new(body.map_err(move |e| this.lost(&e)))
+                Body::new(body.map_err(move |e| this.node_lost_status(&e)))
             }),
-            Err(e) => self.lost(&e).into_http(),
+            Err(e) => self.node_lost_status(&e).into_http(),
         }
     }
 }
 
-impl Service<Request<Body>> for Channel {
+impl Service<Request<Body>> for PeerChannel {
     type Response = Response<Body>;
     type Error = tonic::transport::Error;
     type Future = Pin<Box<dyn Future<Output = std::result::Result<Response<Body>, tonic::transport::Error>> + Send>>;
@@ -105,12 +116,13 @@ impl Service<Request<Body>> for Channel {
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let this = self.clone();
         Box::pin(async move {
-            let (scope, brings_plan) = (this.scope.clone(), request.uri().path() == CHANNEL);
+            let (query_ctx, carries_plan) = (this.query_ctx.clone(), request.uri().path() == COORDINATOR_CHANNEL_PATH);
             let response = this.send(request).await;
-            if brings_plan
-                && let Some(told) = tonic::Status::from_header_map(response.headers()).and_then(|status| Told::find(status.message()))
+            if carries_plan
+                && let Some(wire_error) =
+                    tonic::Status::from_header_map(response.headers()).and_then(|status| WireError::find(status.message()))
             {
-                let _ = scope.plan_refused.set(told); // The first reason stays.
+                let _ = query_ctx.plan_rejection.set(wire_error); // Keep the first error.
             }
             Ok(response)
         })

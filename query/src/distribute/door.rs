@@ -1,19 +1,21 @@
-//! What peers ask of this node's queries, on the port of peers. Whoever owns that port has checked who asks.
+//! Server side of the query RPCs on the peer port. The peer listener has already authenticated the
+//! caller.
 //!
 //! ```text
-//! POST /query/v1/run       a statement                  -> its rows
-//! POST /query/v1/task      a stage's task               -> its rows
-//! POST /query/v1/runs-tasks                             -> nothing; an older program does not know the path
-//! POST /query/v1/scan      one shard of a scan          -> its rows
-//! POST /query/v1/visit                                  -> nothing, until the query is over
-//! POST /query/v1/queries                                -> the queries that are under way here, and the last ones
-//! POST /query/v1/kill      a query's number             -> `killed`, or nothing
-//! POST /query/v1/refused   how many at most             -> the newest lines that were refused here
-//! POST /worker.WorkerService/…                             stages of plans (gRPC)
+//! POST /query/v1/run         a statement          -> its rows
+//! POST /query/v1/task        a task of a stage    -> its rows
+//! POST /query/v1/runs-tasks                       -> empty; unknown to older versions
+//! POST /query/v1/scan        a scan of one shard  -> its rows
+//! POST /query/v1/visit                            -> empty; open until the query ends
+//! POST /query/v1/queries                          -> running and recent queries
+//! POST /query/v1/kill        a query id           -> `killed`, or empty
+//! POST /query/v1/refused     a maximum count      -> most recently rejected lines
+//! POST /worker.WorkerService/…                       plan stages (gRPC)
 //! ```
 //!
-//! All work is done on the query threads: heartbeats come in at the same port and never wait for it. What is asked about queries
-//! is no work, and is asked when these threads are busy.
+//! Query execution runs on the query runtime, so it never delays the heartbeats that share this
+//! port. Administrative requests are cheap and are handled inline, because they are needed most
+//! when the query threads are busy.
 
 use std::convert::Infallible;
 use std::fmt;
@@ -23,7 +25,7 @@ use std::sync::atomic::Ordering;
 use std::task::Poll;
 
 use bytes::Bytes;
-use cluster::peer::{PeerBody, read_to_end, whole};
+use cluster::peer::{PeerBody, full_body, read_to_end};
 use datafusion::physical_plan::{ExecutionPlan, execute_stream};
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt};
@@ -36,33 +38,37 @@ use tower::util::BoxCloneSyncService;
 use tracing::Instrument;
 
 use crate::Result;
-use crate::answer::Task;
-use crate::distribute::calls::{KILL, LAG, NOT_ASKED, QUERIES, REFUSED, RUN, RUNS_TASKS, SCAN, SCANNED, Statement, TASK, VISIT};
-use crate::distribute::channels::CHANNEL;
-use crate::distribute::head::Head;
-use crate::distribute::leaf::{Codec, Leaf};
-use crate::distribute::rows::{self, End};
+use crate::answer::AbortOnDrop;
+use crate::distribute::calls::{
+    KILL_PATH, LAG_HEADER, PIN_CONTEXT_PATH, QUERIES_PATH, REJECTED_LINES_PATH, ROWS_SCANNED_HEADER, RUN_PATH, RunRequest, SCAN_PATH,
+    SUPPORTS_TASKS_PATH, TASK_PATH, UNKNOWN_PATH_BODY,
+};
+use crate::distribute::channels::COORDINATOR_CHANNEL_PATH;
+use crate::distribute::head::QueryHeaders;
+use crate::distribute::leaf::{PlanCodec, ScanSpec};
+use crate::distribute::rows::{self, StreamStats};
 use crate::distribute::stage;
-use crate::engine::{Consistency, Engine, Inner, RunOptions, Verbs};
+use crate::engine::{AccessMode, Consistency, Engine, EngineState, RunOptions};
 use crate::error::Error;
-use crate::error::told::Told;
-use crate::panics::{self, Until};
-use crate::scope::Scope;
-use crate::shard_scan::{ScanParts, ShardScanExec};
-use crate::sweep::Wanted;
+use crate::error::told::WireError;
+use crate::panics::{self, PanicGuard};
+use crate::scope::QueryContext;
+use crate::shard_scan::{ScanConfig, ShardScanExec};
+use crate::sweep::DynamicTimeFilter;
 
-/// Stages of plans.
-const STAGES: &str = "/worker.WorkerService/";
-/// Bytes of a request that is read whole: a statement, or a task or a scan with a long list of tag values.
+/// Path prefix of datafusion-distributed's gRPC service.
+const WORKER_SERVICE_PREFIX: &str = "/worker.WorkerService/";
+/// Maximum size of a buffered request body: a statement, or a task or scan with a long list of tag
+/// values.
 const MAX_BODY_BYTES: usize = 64 << 20;
 
-type Stages = BoxCloneSyncService<Request<Incoming>, Response<tonic::body::Body>, Infallible>;
+type WorkerService = BoxCloneSyncService<Request<Incoming>, Response<tonic::body::Body>, Infallible>;
 
-/// Answers what other nodes ask of this one's queries. Cheap to copy.
+/// Handles query RPCs from other nodes. Cheap to clone.
 #[derive(Clone)]
 pub struct PeerService {
     engine: Arc<Engine>,
-    stages: Stages,
+    worker_service: WorkerService,
 }
 
 impl fmt::Debug for PeerService {
@@ -74,225 +80,238 @@ impl fmt::Debug for PeerService {
 impl PeerService {
     pub(crate) fn new(engine: Arc<Engine>) -> PeerService {
         let worker = engine.inner().worker.clone();
-        PeerService { engine, stages: BoxCloneSyncService::new(worker.into_worker_server()) }
+        PeerService { engine, worker_service: BoxCloneSyncService::new(worker.into_worker_server()) }
     }
 
-    /// Whether a request for this path is for here.
-    pub fn answers(path: &str) -> bool {
-        path.starts_with("/query/v1/") || path.starts_with(STAGES)
+    /// Returns whether this service handles `path`.
+    pub fn handles_path(path: &str) -> bool {
+        path.starts_with("/query/v1/") || path.starts_with(WORKER_SERVICE_PREFIX)
     }
 
-    /// Answers one request of a peer that was admitted.
-    pub fn answer(&self, request: Request<Incoming>) -> BoxFuture<'_, Response<PeerBody>> {
-        // Boxed, so that it is compiled once: see `Engine::run`.
+    /// Handles one request from an authenticated peer.
+    pub fn handle(&self, request: Request<Incoming>) -> BoxFuture<'_, Response<PeerBody>> {
+        // Boxed so that the future is compiled only once; see `Engine::run`.
         Box::pin(self.route(request))
     }
 
     async fn route(&self, request: Request<Incoming>) -> Response<PeerBody> {
         match request.uri().path() {
-            QUERIES => return Response::new(whole(serde_json::to_vec(&self.inner().running.seen()).expect("writing to memory"))),
-            RUNS_TASKS => return Response::new(whole("")),
-            KILL => return self.kill(request.into_body()).await.unwrap_or_else(|e| refused(&e)),
-            REFUSED => return self.refused_lines(request.into_body()).await.unwrap_or_else(|e| refused(&e)),
+            QUERIES_PATH => return Response::new(full_body(serde_json::to_vec(&self.inner().registry.list()).expect("writing to memory"))),
+            SUPPORTS_TASKS_PATH => return Response::new(full_body("")),
+            KILL_PATH => return self.handle_kill(request.into_body()).await.unwrap_or_else(|e| error_response(&e)),
+            REJECTED_LINES_PATH => return self.handle_rejected_lines(request.into_body()).await.unwrap_or_else(|e| error_response(&e)),
             _ => {}
         }
         let this = self.clone();
-        let answering = async move {
-            match request.uri().path().starts_with(STAGES) {
-                true => this.stage(request).await,
-                false => this.ask(request).await.unwrap_or_else(|e| refused(&e)),
+        let handler = async move {
+            match request.uri().path().starts_with(WORKER_SERVICE_PREFIX) {
+                true => this.handle_stage(request).await,
+                false => this.dispatch(request).await.unwrap_or_else(|e| error_response(&e)),
             }
         };
-        // What it spawns is spawned where it runs, and it ends with the peer that asked.
-        let mut answering = Task(self.engine.handle().spawn(answering.in_current_span()));
-        (&mut answering.0).await.unwrap_or_else(|_| refused(&Error::ShuttingDown))
+        // Run the handler on the query runtime, so that the tasks it spawns run there too. It is
+        // aborted if the peer disconnects.
+        let mut handler = AbortOnDrop(self.engine.handle().spawn(handler.in_current_span()));
+        (&mut handler.0).await.unwrap_or_else(|_| error_response(&Error::ShuttingDown))
     }
 
-    fn inner(&self) -> &Arc<Inner> {
+    fn inner(&self) -> &Arc<EngineState> {
         self.engine.inner()
     }
 
-    async fn stage(&self, request: Request<Incoming>) -> Response<PeerBody> {
-        // A task's channel is open for as long as its query goes on.
-        let guest = match request.uri().path() {
-            CHANNEL => self.enter(request.headers()).await.map(Some),
+    async fn handle_stage(&self, request: Request<Incoming>) -> Response<PeerBody> {
+        // A task's coordinator channel stays open for as long as its query runs.
+        let guard = match request.uri().path() {
+            COORDINATOR_CHANNEL_PATH => self.attach_context(request.headers()).await.map(Some),
             _ => Ok(None),
         };
-        let guest = match guest {
-            Ok(guest) => guest,
+        let guard = match guard {
+            Ok(guard) => guard,
             Err(e) => {
-                return tonic::Status::internal(Told::of(&e).text())
+                return tonic::Status::internal(WireError::from_error(&e).encode())
                     .into_http()
-                    .map(|body: tonic::body::Body| peer_body(body, None, Until::now(None)));
+                    .map(|body: tonic::body::Body| guard_response_body(body, None, PanicGuard::new(None)));
             }
         };
-        let run = Head::read(request.headers()).ok().map(|head| head.run);
-        let panics = Until::now(run.clone());
-        let answering = self.stages.clone().oneshot(request);
-        let Ok(response) = match run {
-            Some(run) => panics::noted(run, answering).await,
-            None => answering.await,
+        let attempt_id = QueryHeaders::from_headers(request.headers()).ok().map(|query_headers| query_headers.attempt_id);
+        let panic_guard = PanicGuard::new(attempt_id.clone());
+        let handler = self.worker_service.clone().oneshot(request);
+        let Ok(response) = match attempt_id {
+            Some(attempt_id) => panics::with_query_key(attempt_id, handler).await,
+            None => handler.await,
         };
-        response.map(|body| peer_body(body, guest, panics))
+        response.map(|body| guard_response_body(body, guard, panic_guard))
     }
 
-    async fn enter(&self, headers: &HeaderMap) -> Result<Guest> {
-        let scope = self.inner().visits.enter(self.inner(), Head::read(headers)?).await?;
-        scope.come();
-        Ok(Guest { engine: self.inner().clone(), scope })
+    async fn attach_context(&self, headers: &HeaderMap) -> Result<RemoteContextGuard> {
+        let query_ctx = self.inner().remote_contexts.get_or_create(self.inner(), QueryHeaders::from_headers(headers)?).await?;
+        query_ctx.add_user();
+        Ok(RemoteContextGuard { engine: self.inner().clone(), query_ctx })
     }
 
-    async fn ask(&self, request: Request<Incoming>) -> Result<Response<PeerBody>> {
-        let (head, body) = request.into_parts();
-        match head.uri.path() {
-            RUN => self.run(Head::read(&head.headers)?, read(body).await?).await,
-            TASK => {
-                let guest = self.enter(&head.headers).await?;
-                panics::noted(guest.scope.run.clone(), self.task(guest, read_bytes(body).await?)).await
+    async fn dispatch(&self, request: Request<Incoming>) -> Result<Response<PeerBody>> {
+        let (request_parts, body) = request.into_parts();
+        match request_parts.uri.path() {
+            RUN_PATH => self.handle_run(QueryHeaders::from_headers(&request_parts.headers)?, read_json(body).await?).await,
+            TASK_PATH => {
+                let guard = self.attach_context(&request_parts.headers).await?;
+                panics::with_query_key(guard.query_ctx.attempt_id.clone(), self.task(guard, read_bytes(body).await?)).await
             }
-            SCAN => self.scan(self.enter(&head.headers).await?, read(body).await?).await,
-            VISIT => {
-                let guest = self.enter(&head.headers).await?;
-                let silence = futures::stream::poll_fn(move |_| {
-                    let _here = &guest;
+            SCAN_PATH => self.handle_scan(self.attach_context(&request_parts.headers).await?, read_json(body).await?).await,
+            PIN_CONTEXT_PATH => {
+                let guard = self.attach_context(&request_parts.headers).await?;
+                let open_body = futures::stream::poll_fn(move |_| {
+                    let _guard = &guard;
                     Poll::<Option<io::Result<Frame<Bytes>>>>::Pending
                 });
-                Ok(Response::new(StreamBody::new(silence).boxed_unsync()))
+                Ok(Response::new(StreamBody::new(open_body).boxed_unsync()))
             }
-            _ => Ok(Response::builder().status(StatusCode::NOT_FOUND).body(whole(NOT_ASKED)).expect("a status and a body")),
+            _ => {
+                Ok(Response::builder().status(StatusCode::NOT_FOUND).body(full_body(UNKNOWN_PATH_BODY)).expect("status and body are valid"))
+            }
         }
     }
 
-    async fn kill(&self, id: Incoming) -> Result<Response<PeerBody>> {
-        let id: u64 = read(id).await?;
-        Ok(Response::new(whole(if self.inner().running.kill(id).is_ok() { "killed" } else { "" })))
+    async fn handle_kill(&self, id: Incoming) -> Result<Response<PeerBody>> {
+        let id: u64 = read_json(id).await?;
+        Ok(Response::new(full_body(if self.inner().registry.kill(id).is_ok() { "killed" } else { "" })))
     }
 
-    async fn refused_lines(&self, most: Incoming) -> Result<Response<PeerBody>> {
-        let most: usize = read(most).await?;
-        let lines = (self.inner().sources.refused_lines)();
-        Ok(Response::new(whole(serde_json::to_vec(&lines[lines.len().saturating_sub(most)..]).expect("writing to memory"))))
+    async fn handle_rejected_lines(&self, limit: Incoming) -> Result<Response<PeerBody>> {
+        let limit: usize = read_json(limit).await?;
+        let lines = (self.inner().sources.rejected_lines)();
+        Ok(Response::new(full_body(serde_json::to_vec(&lines[lines.len().saturating_sub(limit)..]).expect("writing to memory"))))
     }
 
-    async fn run(&self, head: Head, statement: Statement) -> Result<Response<PeerBody>> {
-        head.wait_for_catalog(&self.inner().cluster).await?;
+    async fn handle_run(&self, query_headers: QueryHeaders, statement: RunRequest) -> Result<Response<PeerBody>> {
+        query_headers.wait_for_catalog(&self.inner().cluster).await?;
         let options = RunOptions {
-            timeout: Some(head.left),
+            timeout: Some(query_headers.time_remaining),
             parameters: statement.parameters,
-            shortcuts: head.shortcuts,
-            consistency: head.consistency,
-            max_lag: Some(head.max_lag),
-            verbs: Verbs::Ask,
+            optimizations: query_headers.optimizations,
+            consistency: query_headers.consistency,
+            max_lag: Some(query_headers.max_lag),
+            access_mode: AccessMode::ReadOnly,
             ..RunOptions::default()
         };
-        let answer = self.engine.run_here(&head.database, &statement.sql, options, head.now).await?;
-        let schema = answer.schema().clone();
-        let scope = answer.scope().clone();
-        let batches = futures::stream::unfold(answer, async |mut answer| answer.next().await.map(|batch| (batch, answer)));
-        rows::answer(self.engine.handle(), &schema, Box::pin(batches), 1, move || figures(&scope)).await.map(Response::new)
+        let results = self.engine.run_forwarded(&query_headers.database, &statement.sql, options, query_headers.now).await?;
+        let schema = results.schema().clone();
+        let query_ctx = results.query_ctx().clone();
+        let batches = futures::stream::unfold(results, async |mut results| results.next().await.map(|batch| (batch, results)));
+        rows::response_body(self.engine.handle(), &schema, Box::pin(batches), 1, move || stream_stats(&query_ctx)).await.map(Response::new)
     }
 
-    async fn task(&self, guest: Guest, task: Bytes) -> Result<Response<PeerBody>> {
-        let scope = guest.scope.clone();
-        let panics = Until::now(Some(scope.run.clone()));
-        let context = self.inner().sessions.task_context(&scope);
-        let task = Codec { scope: scope.clone() }.decode(&task, &context)?;
-        if scope.consistency == Consistency::Stale {
-            for parts in stage::scans(&task) {
-                take_read_points(&scope, &parts).await?;
+    async fn task(&self, guard: RemoteContextGuard, task: Bytes) -> Result<Response<PeerBody>> {
+        let query_ctx = guard.query_ctx.clone();
+        let panic_guard = PanicGuard::new(Some(query_ctx.attempt_id.clone()));
+        let context = self.inner().sessions.task_context(&query_ctx);
+        let task = PlanCodec { query_ctx: query_ctx.clone() }.decode(&task, &context)?;
+        if query_ctx.consistency == Consistency::Stale {
+            for scan_config in stage::scan_configs(&task) {
+                acquire_read_views(&query_ctx, &scan_config).await?;
             }
         }
-        let task = stage::ready(task, &scope, context.memory_pool())?;
-        // Subqueries of the same run may have scanned here before.
-        let before = figures(&scope).rows_scanned;
-        let own_figures = move |scope: &Scope| {
-            let all = figures(scope);
-            End { rows_scanned: all.rows_scanned - before, ..all }
+        let task = stage::prepare(task, &query_ctx, context.memory_pool())?;
+        // Subqueries of the same attempt may already have scanned rows on this node.
+        let rows_scanned_before = stream_stats(&query_ctx).rows_scanned;
+        let task_stats = move |query_ctx: &QueryContext| {
+            let total = stream_stats(query_ctx);
+            StreamStats { rows_scanned: total.rows_scanned - rows_scanned_before, ..total }
         };
-        let unless_panicked = futures::stream::poll_fn(move |_| Poll::Ready(panics.none_since().err().map(Err)));
-        let rows = Box::pin(execute_stream(task.clone(), context)?.map_err(Error::from).chain(unless_panicked));
-        let end = move || own_figures(&guest.scope);
-        let mut response = Response::new(rows::answer(self.engine.handle(), &task.schema(), rows, stage::partitions(&task), end).await?);
-        let so_far = own_figures(&scope);
-        response.headers_mut().insert(SCANNED, so_far.rows_scanned.into());
-        response.headers_mut().extend(so_far.lag_ms.map(|lag_ms| (LAG, lag_ms.into())));
+        let panic_check = futures::stream::poll_fn(move |_| Poll::Ready(panic_guard.check().err().map(Err)));
+        let rows = Box::pin(execute_stream(task.clone(), context)?.map_err(Error::from).chain(panic_check));
+        let final_stats = move || task_stats(&guard.query_ctx);
+        let mut response = Response::new(
+            rows::response_body(self.engine.handle(), &task.schema(), rows, stage::input_partition_count(&task), final_stats).await?,
+        );
+        let initial_stats = task_stats(&query_ctx);
+        response.headers_mut().insert(ROWS_SCANNED_HEADER, initial_stats.rows_scanned.into());
+        response.headers_mut().extend(initial_stats.lag_ms.map(|lag_ms| (LAG_HEADER, lag_ms.into())));
         Ok(response)
     }
 
-    async fn scan(&self, guest: Guest, leaf: Leaf) -> Result<Response<PeerBody>> {
-        let parts = leaf.parts(&guest.scope, Wanted::default())?;
-        let me = self.inner().cluster.node_id();
-        if let Some((shard, node)) = parts.nodes.iter().find(|(_, node)| **node != me) {
-            return Err(Error::Elsewhere { shard: *shard, why: format!("shard {shard} was asked of another node than {node}") });
+    async fn handle_scan(&self, guard: RemoteContextGuard, spec: ScanSpec) -> Result<Response<PeerBody>> {
+        let scan_config = spec.resolve(&guard.query_ctx, DynamicTimeFilter::default())?;
+        let local_node = self.inner().cluster.node_id();
+        if let Some((shard, node)) = scan_config.nodes.iter().find(|(_, node)| **node != local_node) {
+            return Err(Error::ShardMoved { shard: *shard, reason: format!("scan of shard {shard} was sent to a node other than {node}") });
         }
-        if guest.scope.consistency == Consistency::Stale {
-            take_read_points(&guest.scope, &parts).await?;
+        if guard.query_ctx.consistency == Consistency::Stale {
+            acquire_read_views(&guard.query_ctx, &scan_config).await?;
         }
-        let lag_ms = guest.scope.lag_ms();
-        let scan = ShardScanExec::of(parts, self.inner().cluster.clone());
-        let schema = scan.parts().schema.clone();
-        let rows = scan.execute(0, self.inner().sessions.bare_context(&guest.scope))?;
-        let end = move || figures(&guest.scope);
-        let mut response = Response::new(rows::body(self.engine.handle(), &schema, Box::pin(rows.map_err(Error::from)), end)?);
+        let lag_ms = guard.query_ctx.lag_ms();
+        let scan = ShardScanExec::new(scan_config, self.inner().cluster.clone());
+        let schema = scan.config().schema.clone();
+        let rows = scan.execute(0, self.inner().sessions.execution_context(&guard.query_ctx))?;
+        let final_stats = move || stream_stats(&guard.query_ctx);
+        let mut response =
+            Response::new(rows::streaming_body(self.engine.handle(), &schema, Box::pin(rows.map_err(Error::from)), final_stats)?);
         if let Some(lag_ms) = lag_ms {
-            response.headers_mut().insert(LAG, lag_ms.into());
+            response.headers_mut().insert(LAG_HEADER, lag_ms.into());
         }
         Ok(response)
     }
 }
 
-/// Before the rows are asked for, so that their age is known first.
-async fn take_read_points(scope: &Scope, parts: &ScanParts) -> Result<()> {
-    for &shard in &parts.shards {
-        scope.read_point(shard, parts.versions.get(&shard).copied()).await?;
+/// Acquires the read views before execution starts, so that their staleness can be sent in the
+/// response headers.
+async fn acquire_read_views(query_ctx: &QueryContext, scan_config: &ScanConfig) -> Result<()> {
+    for &shard in &scan_config.shards {
+        query_ctx.shard_read(shard, scan_config.versions.get(&shard).copied()).await?;
     }
     Ok(())
 }
 
-fn figures(scope: &Scope) -> End {
-    End { rows_scanned: scope.figures.rows_scanned.load(Ordering::Relaxed), shards: scope.touched(), lag_ms: scope.lag_ms() }
+fn stream_stats(query_ctx: &QueryContext) -> StreamStats {
+    StreamStats {
+        rows_scanned: query_ctx.stats.rows_scanned.load(Ordering::Relaxed),
+        shards: query_ctx.shards_read(),
+        lag_ms: query_ctx.lag_ms(),
+    }
 }
 
-/// Somebody for whom a query works here. When the last one leaves, the query is over here.
-struct Guest {
-    engine: Arc<Inner>,
-    scope: Arc<Scope>,
+/// Keeps a query's context on this node alive for one peer request. Dropping the last guard ends
+/// the query here.
+struct RemoteContextGuard {
+    engine: Arc<EngineState>,
+    query_ctx: Arc<QueryContext>,
 }
 
-impl Drop for Guest {
+impl Drop for RemoteContextGuard {
     fn drop(&mut self) {
-        if self.scope.leave() {
-            self.engine.visits.over(&self.scope);
+        if self.query_ctx.remove_user() {
+            self.engine.remote_contexts.finish(&self.query_ctx);
         }
     }
 }
 
-/// Passes an answer on, but for its end where one of the steps behind it may have ended before its rows did.
-fn peer_body(body: tonic::body::Body, guest: Option<Guest>, panics: Until) -> PeerBody {
+/// Forwards a gRPC response body, but replaces its trailers with an error if a panic may have
+/// truncated the rows.
+fn guard_response_body(body: tonic::body::Body, guard: Option<RemoteContextGuard>, panic_guard: PanicGuard) -> PeerBody {
     let frames = BodyStream::new(body.map_err(io::Error::other)).map(move |frame| {
-        let _here = &guest;
+        let _guard = &guard;
         match frame {
-            // Only trailers say that an answer is whole.
-            Ok(frame) if frame.is_trailers() => panics.none_since().map(|()| frame).map_err(io::Error::other),
+            // Only the trailers mark a response as complete.
+            Ok(frame) if frame.is_trailers() => panic_guard.check().map(|()| frame).map_err(io::Error::other),
             other => other,
         }
     });
     StreamBody::new(frames).boxed_unsync()
 }
 
-async fn read<T: DeserializeOwned>(body: Incoming) -> Result<T> {
-    serde_json::from_slice(&read_bytes(body).await?).map_err(|e| unreadable(&e))
+async fn read_json<T: DeserializeOwned>(body: Incoming) -> Result<T> {
+    serde_json::from_slice(&read_bytes(body).await?).map_err(|e| invalid_request(&e))
 }
 
 async fn read_bytes(body: Incoming) -> Result<Bytes> {
-    read_to_end(body, MAX_BODY_BYTES).await.map_err(|e| unreadable(&e))
+    read_to_end(body, MAX_BODY_BYTES).await.map_err(|e| invalid_request(&e))
 }
 
-fn unreadable(why: &dyn fmt::Display) -> Error {
-    Error::Engine { message: format!("a peer's request cannot be read: {why}") }
+fn invalid_request(reason: &dyn fmt::Display) -> Error {
+    Error::Internal { message: format!("invalid request from peer: {reason}") }
 }
 
-fn refused(e: &Error) -> Response<PeerBody> {
-    let told = serde_json::to_vec(&Told::of(e)).expect("writing to memory");
-    Response::builder().status(StatusCode::SERVICE_UNAVAILABLE).body(whole(told)).expect("a status and a body")
+fn error_response(e: &Error) -> Response<PeerBody> {
+    let body = serde_json::to_vec(&WireError::from_error(e)).expect("writing to memory");
+    Response::builder().status(StatusCode::SERVICE_UNAVAILABLE).body(full_body(body)).expect("status and body are valid")
 }

@@ -1,10 +1,13 @@
-//! A plan with a single stage to send costs each node one request: its part goes there, and its rows are the answer.
+//! Fast path for plans with a single remote stage: each node receives its task in one request and
+//! returns the rows in the response.
 //!
-//! Most plans are such: a filter, a TopK or partial aggregates where the shards are, the rest where the query was asked. The engine's own way
-//! has two streams to each node, and a last round in which it is told that the query is over; that is most of what a short query costs
-//! (docs/decisions/0014-one-request-a-node.md). It stays for all other plans, and for EXPLAIN ANALYZE, which wants the figures of each step.
+//! Most plans have this shape: a filter, a TopK or a partial aggregate runs next to the shards, and
+//! the rest runs on the coordinator. datafusion-distributed opens two streams per node and needs a
+//! final round trip to end the query, which dominates the cost of a short query (decision 0014). It
+//! is still used for all other plans, and for `EXPLAIN ANALYZE`, which needs per-operator metrics.
 //!
-//! A node's read points end with its answer. So nothing else of the plan may read a shard, and no part of it runs twice (docs/rules.md#9).
+//! A node releases its read views when its response ends. Therefore no other part of the plan may
+//! read a shard, and no part may run twice (docs/rules.md#9).
 
 use std::collections::HashMap;
 use std::fmt;
@@ -32,141 +35,150 @@ use model::NodeId;
 use parking_lot::Mutex;
 
 use crate::distribute::calls;
-use crate::distribute::leaf::Codec;
+use crate::distribute::leaf::PlanCodec;
 use crate::distribute::stage;
 use crate::error::Error;
-use crate::scope::{BATCH_ROWS, Scope};
+use crate::scope::{BATCH_ROWS, QueryContext};
 use crate::shard_scan::ShardScanExec;
 
 type Plan = Arc<dyn ExecutionPlan>;
 
-/// Which nodes know the request, each as it was last started. One with an older program does not, as during a rolling upgrade.
+/// Caches whether each peer supports single-request tasks, per incarnation. Older versions do not,
+/// which matters during a rolling upgrade.
 #[derive(Debug, Default)]
-pub(crate) struct Able(Mutex<HashMap<NodeId, (u64, bool)>>);
+pub(crate) struct PeerCapabilities(Mutex<HashMap<NodeId, (u64, bool)>>);
 
-impl Able {
-    /// Whether all of these do. A node is asked once; one that does not answer is taken for one that does not.
-    pub(super) async fn are_all(&self, scope: &Scope, nodes: &[NodeId]) -> bool {
-        let others = nodes.iter().filter(|node| **node != scope.placement().me());
-        join_all(others.map(|node| self.is(scope, *node))).await.into_iter().all(|is| is == Some(true))
+impl PeerCapabilities {
+    /// Returns whether all `nodes` support single-request tasks. A node is probed once per
+    /// incarnation; one that does not respond counts as unsupported.
+    pub(super) async fn all_support_tasks(&self, query_ctx: &QueryContext, nodes: &[NodeId]) -> bool {
+        let others = nodes.iter().filter(|node| **node != query_ctx.placement().local_node());
+        join_all(others.map(|node| self.supports_tasks(query_ctx, *node))).await.into_iter().all(|supported| supported == Some(true))
     }
 
-    async fn is(&self, scope: &Scope, node: NodeId) -> Option<bool> {
-        let incarnation = scope.cluster.node(node)?.incarnation;
-        if let Some((_, is)) = self.0.lock().get(&node).filter(|(asked, _)| *asked == incarnation) {
-            return Some(*is);
+    async fn supports_tasks(&self, query_ctx: &QueryContext, node: NodeId) -> Option<bool> {
+        let incarnation = query_ctx.cluster.node(node)?.incarnation;
+        if let Some((_, supported)) = self.0.lock().get(&node).filter(|(probed_incarnation, _)| *probed_incarnation == incarnation) {
+            return Some(*supported);
         }
-        let is = calls::runs_tasks(scope, node).await?;
-        let mut known = self.0.lock();
-        known.retain(|node, _| scope.cluster.node(*node).is_some());
-        known.insert(node, (incarnation, is));
-        Some(is)
+        let supported = calls::supports_tasks(query_ctx, node).await?;
+        let mut cache = self.0.lock();
+        cache.retain(|node, _| query_ctx.cluster.node(*node).is_some());
+        cache.insert(node, (incarnation, supported));
+        Some(supported)
     }
 }
 
-/// A plan that was cut, with one partition for each node if it has a single stage, and that has a task on each of the `nodes`; `None` of any
-/// other. Rows that were to be shuffled on their way are repartitioned where they arrive.
-pub(super) fn one_partition_a_node(cut: &Plan, nodes: usize) -> Result<Option<Plan>> {
-    if !has_single_stage(cut, nodes)? {
+/// Rewrites a staged plan so that each node sends exactly one partition. Shuffles are replaced by a
+/// repartition on the coordinator.
+///
+/// Returns `None` unless the plan has a single stage with one task on each of the `nodes`.
+pub(super) fn with_one_partition_per_node(staged: &Plan, nodes: usize) -> Result<Option<Plan>> {
+    if !has_single_stage(staged, nodes)? {
         return Ok(None);
     }
-    let mut fits = false;
-    let changed = cut.clone().transform_up(|step| {
-        let gathered = match step.children()[..] {
-            [input] if step.is::<NetworkShuffleExec>() && input.is::<RepartitionExec>() => {
-                let rows = coalesced(&step, input.children()[0].clone(), None)?;
-                fits = sends_one_partition(&rows);
-                Arc::new(RepartitionExec::try_new(rows, step.output_partitioning().clone())?)
+    let mut is_eligible = false;
+    let rewritten = staged.clone().transform_up(|operator| {
+        let gathered = match operator.children()[..] {
+            [input] if operator.is::<NetworkShuffleExec>() && input.is::<RepartitionExec>() => {
+                let rows = coalescing_boundary(&operator, input.children()[0].clone(), None)?;
+                is_eligible = sends_one_partition(&rows);
+                Arc::new(RepartitionExec::try_new(rows, operator.output_partitioning().clone())?)
             }
-            [input] if step.is::<CoalescePartitionsExec>() && input.is::<NetworkCoalesceExec>() => {
-                let rows = coalesced(input, input.children()[0].clone(), step.fetch())?;
-                fits = sends_one_partition(&rows);
-                step.replace_children(vec![rows], ReplaceChildrenOptions::new(ChildrenPropertiesMode::Recompute))?
+            [input] if operator.is::<CoalescePartitionsExec>() && input.is::<NetworkCoalesceExec>() => {
+                let rows = coalescing_boundary(input, input.children()[0].clone(), operator.fetch())?;
+                is_eligible = sends_one_partition(&rows);
+                operator.replace_children(vec![rows], ReplaceChildrenOptions::new(ChildrenPropertiesMode::Recompute))?
             }
-            // Each node merges its own already.
-            [input] if step.is::<SortPreservingMergeExec>() && input.is::<NetworkCoalesceExec>() => {
-                fits = sends_one_partition(input);
-                return Ok(Transformed::no(step));
+            // Each node already merges its own partitions.
+            [input] if operator.is::<SortPreservingMergeExec>() && input.is::<NetworkCoalesceExec>() => {
+                is_eligible = sends_one_partition(input);
+                return Ok(Transformed::no(operator));
             }
-            _ => return Ok(Transformed::no(step)),
+            _ => return Ok(Transformed::no(operator)),
         };
         Ok(Transformed::yes(gathered))
     })?;
-    Ok(fits.then_some(changed.data))
+    Ok(is_eligible.then_some(rewritten.data))
 }
 
-/// Whether all that reads shards is one stage that runs once, with a task on each node.
-fn has_single_stage(cut: &Plan, nodes: usize) -> Result<bool> {
-    let (mut stages, mut fits) = (0, true);
-    cut.apply(|step| {
-        // Whoever leaves a long answer before its end is not told how many rows were scanned for it.
-        fits &= step.fetch().is_none_or(|rows| rows <= BATCH_ROWS);
-        fits &= !step.is::<ShardScanExec>() && !step.is::<DistributedLeafExec>() && !step.is::<RecursiveQueryExec>();
-        let Some(boundary) = step.as_network_boundary() else { return Ok(TreeNodeRecursion::Continue) };
+/// Returns whether all shard scans are in one stage that runs once, with one task per node.
+fn has_single_stage(staged: &Plan, nodes: usize) -> Result<bool> {
+    let (mut stages, mut is_eligible) = (0, true);
+    staged.apply(|operator| {
+        // A consumer that stops reading a long response early never receives its scanned-row count.
+        is_eligible &= operator.fetch().is_none_or(|rows| rows <= BATCH_ROWS);
+        is_eligible &= !operator.is::<ShardScanExec>() && !operator.is::<DistributedLeafExec>() && !operator.is::<RecursiveQueryExec>();
+        let Some(boundary) = operator.as_network_boundary() else { return Ok(TreeNodeRecursion::Continue) };
         stages += 1;
-        fits &= match boundary.input_stage() {
-            Stage::Local(stage) => stage.tasks == nodes && !stage.plan.exists(|step| Ok(step.is_network_boundary()))?,
+        is_eligible &= match boundary.input_stage() {
+            Stage::Local(stage) => stage.tasks == nodes && !stage.plan.exists(|operator| Ok(operator.is_network_boundary()))?,
             Stage::Remote(_) => false,
         };
         Ok(TreeNodeRecursion::Jump)
     })?;
-    Ok(stages == 1 && fits)
+    Ok(stages == 1 && is_eligible)
 }
 
-/// A boundary whose stage gives these rows as one partition, `fetch` of them at most.
-fn coalesced(boundary: &Plan, rows: Plan, fetch: Option<usize>) -> Result<Plan> {
+/// Returns a network boundary whose stage coalesces `rows` into one partition of at most `fetch`
+/// rows.
+fn coalescing_boundary(boundary: &Plan, rows: Plan, fetch: Option<usize>) -> Result<Plan> {
     let Some(Stage::Local(mut stage)) = boundary.as_network_boundary().map(|boundary| boundary.input_stage().clone()) else {
-        unreachable!("the stage of a plan that has not run is here")
+        unreachable!("stages are local until the plan runs")
     };
     stage.plan = Arc::new(CoalescePartitionsExec::new(rows).with_fetch(fetch));
     Ok(NetworkCoalesceExec::try_new(stage.plan.clone(), stage.tasks, 1)?.with_input_stage(Stage::Local(stage))?)
 }
 
-/// Whether a boundary's stage ends by putting several partitions together. These are computed by tasks of their own: the one that answers
-/// only waits, and so notices at once when nobody wants the rows.
+/// Returns whether the boundary's stage ends by combining several partitions into one.
+///
+/// Those partitions are computed by separate tasks. The task that serves the response only waits,
+/// so it notices a disconnect immediately.
 fn sends_one_partition(boundary: &Plan) -> bool {
     let stage = boundary.children()[0];
-    stage.output_partitioning().partition_count() == 1 && stage::partitions(stage) > 1
+    stage.output_partitioning().partition_count() == 1 && stage::input_partition_count(stage) > 1
 }
 
-/// What [`one_partition_a_node`] gave, as it runs without the engine's channels; task `i` is on node `i`.
-pub(super) fn in_one_request(cut: Plan, nodes: &[NodeId], scope: &Arc<Scope>) -> Result<Plan> {
-    // Below EXPLAIN ANALYZE it is not the root.
-    if !cut.is::<DistributedExec>() {
-        return Ok(cut);
+/// Replaces the network boundary in the result of [`with_one_partition_per_node`] with a
+/// [`GatherExec`]. Task `i` runs on node `i`.
+pub(super) fn with_gather_exec(staged: Plan, nodes: &[NodeId], query_ctx: &Arc<QueryContext>) -> Result<Plan> {
+    // Under `EXPLAIN ANALYZE`, `DistributedExec` is not the root.
+    if !staged.is::<DistributedExec>() {
+        return Ok(staged);
     }
-    let head = cut.children()[0].clone().transform_down(|step| {
-        if !step.is_network_boundary() {
-            return Ok(Transformed::no(step));
+    let root = staged.children()[0].clone().transform_down(|operator| {
+        if !operator.is_network_boundary() {
+            return Ok(Transformed::no(operator));
         }
-        // Written before any of them runs: the one of this node changes filters that they all have.
-        let task = |(number, &node): (usize, &NodeId)| {
-            let task = stage::task(step.children()[0], number)?;
-            Ok(if node == scope.placement().me() {
-                Task::Here(task)
+        // Serialize the tasks before any of them runs: the local task updates dynamic filters that
+        // they all share.
+        let task = |(task_index, &node): (usize, &NodeId)| {
+            let task = stage::task_plan(operator.children()[0], task_index)?;
+            Ok(if node == query_ctx.placement().local_node() {
+                GatherTask::Local(task)
             } else {
-                Task::There(node, Codec { scope: scope.clone() }.encode(task)?)
+                GatherTask::Remote(node, PlanCodec { query_ctx: query_ctx.clone() }.encode(task)?)
             })
         };
         let tasks = nodes.iter().enumerate().map(task).collect::<Result<_>>()?;
-        Ok(Transformed::yes(Arc::new(GatherExec { tasks, properties: step.properties().clone() }) as Plan))
+        Ok(Transformed::yes(Arc::new(GatherExec { tasks, properties: operator.properties().clone() }) as Plan))
     })?;
-    Ok(head.data)
+    Ok(root.data)
 }
 
-/// The rows of a stage: partition `i` is what its task on node `i` gives.
+/// Collects the output of a stage. Partition `i` is the output of the task on node `i`.
 #[derive(Debug)]
 struct GatherExec {
-    tasks: Vec<Task>,
-    /// Those of the boundary in whose place it stands.
+    tasks: Vec<GatherTask>,
+    /// Properties of the network boundary that this operator replaces.
     properties: Arc<PlanProperties>,
 }
 
 #[derive(Debug)]
-enum Task {
-    /// No child of the plan: it is made ready as on any other node.
-    Here(Plan),
-    There(NodeId, Bytes),
+enum GatherTask {
+    /// Not a child of the plan, because it is prepared in the same way as on a remote node.
+    Local(Plan),
+    Remote(NodeId, Bytes),
 }
 
 impl DisplayAs for GatherExec {
@@ -197,12 +209,12 @@ impl ExecutionPlan for GatherExec {
     }
 
     fn execute(&self, partition: usize, context: Arc<TaskContext>) -> Result<SendableRecordBatchStream> {
-        let scope = Scope::of(context.session_config())?;
+        let query_ctx = QueryContext::from_config(context.session_config())?;
         match &self.tasks[partition] {
-            Task::Here(task) => stage::ready(task.clone(), &scope, context.memory_pool())?.execute(0, context),
-            Task::There(node, task) => {
-                let rows = stream::once(calls::task(scope, *node, task.clone())).try_flatten();
-                Ok(Box::pin(RecordBatchStreamAdapter::new(self.schema(), rows.map_err(Error::inside))))
+            GatherTask::Local(task) => stage::prepare(task.clone(), &query_ctx, context.memory_pool())?.execute(0, context),
+            GatherTask::Remote(node, task) => {
+                let rows = stream::once(calls::task(query_ctx, *node, task.clone())).try_flatten();
+                Ok(Box::pin(RecordBatchStreamAdapter::new(self.schema(), rows.map_err(Error::into_datafusion))))
             }
         }
     }

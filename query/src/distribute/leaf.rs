@@ -1,9 +1,10 @@
-//! A scan as bytes, for the node that runs it.
+//! Serialization of shard scans for execution on another node.
 //!
-//! The table and its columns go by number, with the version of the schema that the question was planned with: the node
-//! looks them up in its own catalog, and asks for a new plan where that knows tags which the planner did not, because
-//! the order of the rows would be another. Filters that change while the query runs keep their link to the step
-//! that changes them, as long as that is on the same node.
+//! The table and its columns are sent by id, together with the schema version that the query was
+//! planned with. The receiving node resolves them in its own catalog. If it knows tags that the
+//! planner did not, the row order would differ, so it fails the scan and the query is planned
+//! again. Dynamic filters stay linked to the operator that updates them, provided that it runs on
+//! the same node.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,36 +22,36 @@ use datafusion_proto::protobuf::PhysicalExprNode;
 use model::{ColumnId, ColumnKind, Epoch, NodeId, ShardId, TableId};
 use prost::Message;
 use serde::{Deserialize, Serialize};
-use storage::scan::Sweep;
+use storage::scan::ScanDirection;
 use storage::{ScanColumn, ScanRequest, TagFilter};
 
-use crate::corrections::forget::ForgetExec;
+use crate::corrections::forget::ResetPropertiesExec;
 use crate::error::Error;
-use crate::scope::Scope;
-use crate::shard_scan::{ScanParts, ShardScanExec};
-use crate::sweep::Wanted;
-use crate::table::{Which, schema_of};
+use crate::scope::QueryContext;
+use crate::shard_scan::{ScanConfig, ShardScanExec};
+use crate::sweep::DynamicTimeFilter;
+use crate::table::{ScanKind, projected_schema};
 
-/// A scan without its changing filters.
+/// Wire format of a scan, without its dynamic filters.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Leaf {
+pub(crate) struct ScanSpec {
     name: String,
     table: TableId,
-    /// Of the planner's schema.
+    /// Schema version that the planner used.
     schema_version: u32,
-    /// How many tags the planner's schema has: they make the rows' order.
+    /// Number of tags in the planner's schema. The tags determine the row order.
     tag_columns: usize,
     latest: bool,
-    /// Absent from an older program's scan; one that does not know it gives all rows, which is as right.
+    /// Not sent by older versions. A node that ignores it returns all rows, which is also correct.
     #[serde(default)]
     at_least_latest: bool,
-    /// `None`: the time.
+    /// Projected columns; `None` is the time column.
     columns: Vec<Option<ColumnId>>,
     times: (i64, i64),
     tags: Vec<(ColumnId, Vec<Option<String>>)>,
     batch_rows: usize,
     shards: Vec<ShardId>,
-    /// Of the shards' ranges, as the planner knew them; absent from an older program's scan.
+    /// Range version of each shard at planning time. Not sent by older versions.
     #[serde(default)]
     versions: BTreeMap<ShardId, Epoch>,
     partitions: usize,
@@ -60,71 +61,79 @@ pub(crate) struct Leaf {
     newest_first: Option<bool>,
 }
 
-impl Leaf {
-    pub(crate) fn of(parts: &ScanParts) -> Leaf {
-        let request = &parts.request;
-        Leaf {
-            name: parts.name.clone(),
+impl ScanSpec {
+    pub(crate) fn from_config(scan_config: &ScanConfig) -> ScanSpec {
+        let request = &scan_config.request;
+        ScanSpec {
+            name: scan_config.name.clone(),
             table: request.table.id,
             schema_version: request.table.version,
             tag_columns: request.table.tags().len(),
-            latest: parts.which == Which::Latest,
-            at_least_latest: parts.which == Which::AtLeastLatest,
+            latest: scan_config.kind == ScanKind::Latest,
+            at_least_latest: scan_config.kind == ScanKind::LatestIfCached,
             columns: request.projection.iter().map(|c| if let ScanColumn::Column(id) = c { Some(*id) } else { None }).collect(),
             times: (*request.times.start(), *request.times.end()),
             tags: request.tags.iter().map(|t| (t.column, t.values.clone())).collect(),
             batch_rows: request.batch_rows,
-            shards: parts.shards.clone(),
-            versions: parts.shards.iter().filter_map(|shard| Some((*shard, *parts.versions.get(shard)?))).collect(),
-            partitions: parts.partitions,
-            nodes: parts.nodes.clone(),
-            limit: parts.limit,
-            ordered: parts.ordered,
-            newest_first: parts.sweep.map(|sweep| sweep == Sweep::Newest),
+            shards: scan_config.shards.clone(),
+            versions: scan_config.shards.iter().filter_map(|shard| Some((*shard, *scan_config.versions.get(shard)?))).collect(),
+            partitions: scan_config.partitions,
+            nodes: scan_config.nodes.clone(),
+            limit: scan_config.limit,
+            ordered: scan_config.ordered,
+            newest_first: scan_config.time_order.map(|sweep| sweep == ScanDirection::Newest),
         }
     }
 
-    /// The same scan of one shard, which is on the node that gets it.
-    pub(crate) fn of_one(parts: &ScanParts, shard: ShardId, node: NodeId) -> Leaf {
-        // Changing filters stay behind, so there is nothing to stop a sweep early.
-        let versions = parts.versions.get(&shard).map(|version| (shard, *version)).into_iter().collect();
-        Leaf { shards: vec![shard], versions, partitions: 1, nodes: [(shard, node)].into(), newest_first: None, ..Leaf::of(parts) }
+    /// Returns the scan restricted to one shard, to be sent to `node`, which holds that shard.
+    pub(crate) fn for_shard(scan_config: &ScanConfig, shard: ShardId, node: NodeId) -> ScanSpec {
+        // Dynamic filters are not sent, so a time-ordered scan could not stop early.
+        let versions = scan_config.versions.get(&shard).map(|version| (shard, *version)).into_iter().collect();
+        ScanSpec {
+            shards: vec![shard],
+            versions,
+            partitions: 1,
+            nodes: [(shard, node)].into(),
+            newest_first: None,
+            ..ScanSpec::from_config(scan_config)
+        }
     }
 
-    /// The scan, looked up in this node's catalog.
-    pub(crate) fn parts(self, scope: &Scope, wanted: Wanted) -> std::result::Result<ScanParts, Error> {
-        let catalog = scope.cluster.catalog();
+    /// Resolves the scan against the local catalog.
+    pub(crate) fn resolve(self, query_ctx: &QueryContext, time_filter: DynamicTimeFilter) -> std::result::Result<ScanConfig, Error> {
+        let catalog = query_ctx.cluster.catalog();
         let table = catalog.table(self.table).map(|(_, table)| table);
-        let stale = |why: &str| Error::StaleSchema {
-            message: format!("table {} was planned with schema version {}, {why}", self.name, self.schema_version),
+        let stale_schema = |reason: &str| Error::StaleSchema {
+            message: format!("table {} was planned with schema version {}, {reason}", self.name, self.schema_version),
         };
-        let mut table = table.ok_or_else(|| stale("and is not known here"))?.clone();
+        let mut table = table.ok_or_else(|| stale_schema("but the reading node does not know the table"))?.clone();
         if table.version < self.schema_version {
-            return Err(stale(&format!("the reading node knows version {} only", table.version)));
+            return Err(stale_schema(&format!("but the reading node only has version {}", table.version)));
         }
         if table.tags().len() != self.tag_columns {
-            return Err(stale(&format!("the reading node knows more tags in version {}", table.version)));
+            return Err(stale_schema(&format!("but the reading node has version {}, with additional tags", table.version)));
         }
-        // A field that only the reading node knows is not asked for; that no row has it is for the shard to say.
+        // A field that only this node knows is not projected. The shard itself checks that no row
+        // has it.
         if table.version > self.schema_version {
             Arc::make_mut(&mut table).version = self.schema_version;
         }
         let projection: Vec<ScanColumn> = self.columns.into_iter().map(|c| c.map_or(ScanColumn::Time, ScanColumn::Column)).collect();
-        let schema = schema_of(&table, &projection)
-            .ok_or_else(|| Error::Engine { message: format!("a peer asks for columns that table {} lacks", self.name) })?;
+        let schema = projected_schema(&table, &projection)
+            .ok_or_else(|| Error::Internal { message: format!("invalid scan from peer: unknown column of table {}", self.name) })?;
         let is_tag = |id: &ColumnId| table.column_by_id(*id).is_some_and(|column| matches!(column.kind, ColumnKind::Tag { .. }));
         if !self.tags.iter().all(|(column, _)| is_tag(column)) {
-            return Err(Error::Engine { message: format!("a peer asks for tags that table {} lacks", self.name) });
+            return Err(Error::Internal { message: format!("invalid scan from peer: unknown tag of table {}", self.name) });
         }
         if self.partitions < self.shards.len() {
-            return Err(Error::Engine { message: "a peer's scan has more shards than partitions".to_owned() });
+            return Err(Error::Internal { message: "invalid scan from peer: more shards than partitions".to_owned() });
         }
-        Ok(ScanParts {
+        Ok(ScanConfig {
             name: self.name,
-            which: match (self.latest, self.at_least_latest) {
-                (true, _) => Which::Latest,
-                (false, true) => Which::AtLeastLatest,
-                (false, false) => Which::Every,
+            kind: match (self.latest, self.at_least_latest) {
+                (true, _) => ScanKind::Latest,
+                (false, true) => ScanKind::LatestIfCached,
+                (false, false) => ScanKind::All,
             },
             request: ScanRequest {
                 table,
@@ -132,50 +141,50 @@ impl Leaf {
                 times: self.times.0..=self.times.1,
                 tags: self.tags.into_iter().map(|(column, values)| TagFilter { column, values }).collect(),
                 batch_rows: self.batch_rows,
-                stopped: Arc::default(),
+                cancelled: Arc::default(),
             },
             schema,
             shards: self.shards,
             versions: self.versions,
             partitions: self.partitions,
             nodes: self.nodes,
-            rows: Vec::new(),
+            row_estimates: Vec::new(),
             limit: self.limit,
             ordered: self.ordered,
-            sweep: self.newest_first.map(|newest| if newest { Sweep::Newest } else { Sweep::Oldest }),
-            wanted,
+            time_order: self.newest_first.map(|newest| if newest { ScanDirection::Newest } else { ScanDirection::Oldest }),
+            time_filter,
         })
     }
 }
 
-/// A scan as it stands in a plan's bytes.
+/// Protobuf form of a scan inside a serialized plan.
 #[derive(Clone, PartialEq, Message)]
-struct LeafProto {
+struct ScanProto {
     #[prost(bytes, tag = "1")]
-    leaf: Vec<u8>,
+    spec: Vec<u8>,
     #[prost(message, repeated, tag = "2")]
-    wanted: Vec<PhysicalExprNode>,
+    dynamic_filters: Vec<PhysicalExprNode>,
 }
 
-/// Our own steps in a plan's bytes.
+/// Extension codec for alluvium's own operators.
 #[derive(Debug)]
-pub(crate) struct Codec {
-    pub(crate) scope: Arc<Scope>,
+pub(crate) struct PlanCodec {
+    pub(crate) query_ctx: Arc<QueryContext>,
 }
 
-impl Codec {
-    /// A plan as bytes.
+impl PlanCodec {
+    /// Serializes a plan.
     pub(super) fn encode(&self, plan: Arc<dyn ExecutionPlan>) -> Result<Bytes> {
         physical_plan_to_bytes_with_proto_converter(plan, self, &DeduplicatingProtoConverter::default())
     }
 
-    /// The plan again; `context` has its functions.
+    /// Deserializes a plan. `context` provides the functions that it calls.
     pub(super) fn decode(&self, bytes: &[u8], context: &TaskContext) -> Result<Arc<dyn ExecutionPlan>> {
         physical_plan_from_bytes_with_proto_converter(bytes, context, self, &DeduplicatingProtoConverter::default())
     }
 }
 
-impl PhysicalExtensionCodec for Codec {
+impl PhysicalExtensionCodec for PlanCodec {
     fn try_decode(
         &self,
         bytes: &[u8],
@@ -184,30 +193,37 @@ impl PhysicalExtensionCodec for Codec {
         converter: &dyn PhysicalProtoConverterExtension,
     ) -> Result<Arc<dyn ExecutionPlan>> {
         if let [input] = inputs {
-            return Ok(Arc::new(ForgetExec::new(input.clone())));
+            return Ok(Arc::new(ResetPropertiesExec::new(input.clone())));
         }
-        let unreadable = |e: &dyn std::fmt::Display| DataFusionError::Internal(format!("a scan in a peer's plan cannot be read: {e}"));
-        let proto = LeafProto::decode(bytes).map_err(|e| unreadable(&e))?;
-        let leaf: Leaf = serde_json::from_slice(&proto.leaf).map_err(|e| unreadable(&e))?;
-        let parts = leaf.parts(&self.scope, Wanted::default()).map_err(|e| self.scope.fail(e))?;
-        let schema: &Schema = &parts.schema;
+        let decode_error = |e: &dyn std::fmt::Display| DataFusionError::Internal(format!("failed to decode a scan in a peer's plan: {e}"));
+        let proto = ScanProto::decode(bytes).map_err(|e| decode_error(&e))?;
+        let spec: ScanSpec = serde_json::from_slice(&proto.spec).map_err(|e| decode_error(&e))?;
+        let scan_config = spec.resolve(&self.query_ctx, DynamicTimeFilter::default()).map_err(|e| self.query_ctx.wrap_error(e))?;
+        let schema: &Schema = &scan_config.schema;
         let decode = PhysicalPlanDecodeContext::new(context, self);
-        let wanted = proto.wanted.iter().map(|filter| converter.proto_to_physical_expr(filter, schema, &decode));
-        let wanted = Wanted::new(wanted.collect::<Result<Vec<_>>>()?);
-        Ok(Arc::new(ShardScanExec::of(ScanParts { wanted, ..parts }, self.scope.cluster.clone())))
+        let dynamic_filters = proto.dynamic_filters.iter().map(|filter| converter.proto_to_physical_expr(filter, schema, &decode));
+        let time_filter = DynamicTimeFilter::new(dynamic_filters.collect::<Result<Vec<_>>>()?);
+        Ok(Arc::new(ShardScanExec::new(ScanConfig { time_filter, ..scan_config }, self.query_ctx.cluster.clone())))
     }
 
-    fn try_encode(&self, step: Arc<dyn ExecutionPlan>, bytes: &mut Vec<u8>, converter: &dyn PhysicalProtoConverterExtension) -> Result<()> {
-        // It has an input, and nothing else to say.
-        if step.is::<ForgetExec>() {
+    fn try_encode(
+        &self,
+        operator: Arc<dyn ExecutionPlan>,
+        bytes: &mut Vec<u8>,
+        converter: &dyn PhysicalProtoConverterExtension,
+    ) -> Result<()> {
+        // This operator has no state besides its input.
+        if operator.is::<ResetPropertiesExec>() {
             return Ok(());
         }
-        let Some(scan) = step.downcast_ref::<ShardScanExec>() else {
-            return Err(DataFusionError::NotImplemented(format!("{} cannot be sent to another node", step.name())));
+        let Some(scan) = operator.downcast_ref::<ShardScanExec>() else {
+            return Err(DataFusionError::NotImplemented(format!("{} cannot be sent to another node", operator.name())));
         };
-        let leaf = serde_json::to_vec(&Leaf::of(scan.parts())).expect("writing to memory");
-        let wanted = scan.parts().wanted.filters().iter().map(|filter| converter.physical_expr_to_proto(filter, self));
-        LeafProto { leaf, wanted: wanted.collect::<Result<_>>()? }.encode(bytes).expect("a vector grows");
+        let spec = serde_json::to_vec(&ScanSpec::from_config(scan.config())).expect("writing to memory");
+        let dynamic_filters = scan.config().time_filter.filters().iter().map(|filter| converter.physical_expr_to_proto(filter, self));
+        ScanProto { spec, dynamic_filters: dynamic_filters.collect::<Result<_>>()? }
+            .encode(bytes)
+            .expect("encoding into a Vec cannot fail");
         Ok(())
     }
 }

@@ -1,26 +1,25 @@
-//! Queries over several nodes: the only place that knows datafusion-distributed.
+//! Distributed query execution. This is the only module that depends on datafusion-distributed.
 //!
-//! A plan is made as on one node. Then it is looked at: if this node leads every shard that its scans read, it runs here
-//! as it is. If all are led by one other node, the statement is sent there whole. Otherwise the plan is cut into stages, and each scan
-//! is pinned to the nodes that lead its shards: task `i` of a stage runs on node `i` of the query's [`Placement`].
-//! What the cutting leaves in another place (one producer and one consumer, a step that can only run once) reads the
-//! shard from afar: a scan never depends on where it runs.
+//! A query is first planned as if on a single node. If this node leads every shard that the plan
+//! scans, the plan runs locally. If one other node leads them all, the statement is forwarded to
+//! it. Otherwise the plan is split into stages and each scan is pinned to the leaders of its
+//! shards: task `i` of a stage runs on node `i` of the query's `Placement`. A scan that ends up on
+//! another node (in a stage with one producer and one consumer, or below an operator that can only
+//! run once) reads its shards remotely, so the result of a scan never depends on where it runs.
 //!
-//! | file | answers |
+//! | Module | Contents |
 //! |---|---|
-//! | `placement` | which node reads which shard, fixed for one run of a query; what to do with a plan |
-//! | `spread` | cut a plan into stages, pin its scans, choose what runs where |
-//! | `gather` | the way of a single stage: one request to each node |
-//! | `channels` | the way of several stages to other nodes |
-//! | `stage` | a stage's task on one node |
-//! | `leaf` | a scan as bytes |
-//! | `head` | what a request between nodes says of its query |
-//! | `visits` | queries of other nodes that have work here: their read points, their end |
-//! | `calls` | asking another node: a whole statement, a task, one scan, its queries, its refused lines |
-//! | `whole` | which statements go whole to one node, known by their form |
-//! | `rows` | rows on their way between nodes |
-//! | `door` | what peers ask of this node |
-//! | `allowed_steps` | may a peer have this step run? |
+//! | `planner` | splits a plan into stages, pins its scans and routes its tasks |
+//! | `gather_exec` | single-stage fast path with one request per node |
+//! | `channels` | gRPC transport for multi-stage plans |
+//! | `stage` | prepares one task of a stage for execution |
+//! | `remote_contexts` | contexts and read views of queries that other nodes coordinate |
+//! | `route_cache` | statements to forward without planning, by fingerprint |
+//! | `service` | server side of the query RPCs |
+//! | `allowlist` | operators that a peer may run on this node |
+//!
+//! See also `context::placement` (shard-to-node assignment), `scan::codec` (scan serialization) and
+//! `rpc` (client side, headers and batch streams).
 
 mod allowed_steps;
 pub(crate) mod calls;
@@ -36,9 +35,9 @@ mod stage;
 pub(crate) mod visits;
 pub(crate) mod whole;
 
-pub(crate) use channels::unless_refused;
+pub(crate) use channels::fail_on_plan_rejection;
 pub(crate) use datafusion_distributed::Worker;
 pub use door::PeerService;
-pub(crate) use gather::Able;
-pub(crate) use placement::{Avoid, Course, Placement};
-pub(crate) use spread::{Purpose, explained, gathered, spread, worker};
+pub(crate) use gather::PeerCapabilities;
+pub(crate) use placement::{Exclusions, ExecutionMode, Placement};
+pub(crate) use spread::{PlanPurpose, collect_remote_stats, distribute_plan, explain_distributed, new_worker};

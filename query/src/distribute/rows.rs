@@ -1,7 +1,8 @@
-//! Rows on their way between nodes: an Arrow stream in an HTTP/2 body.
+//! Record batch transport between nodes: an Arrow IPC stream in an HTTP/2 body.
 //!
-//! A body is whole only if it ends with trailers that say so: figures at the end of an answer, or the error that cut it
-//! short. A body that ends without is one whose node was lost (docs/rules.md#10).
+//! A body always ends with trailers, which carry either the final statistics or the error that
+//! ended the stream. A body without trailers means that the sending node was lost
+//! (docs/rules.md#10).
 
 use std::io;
 use std::pin::Pin;
@@ -25,34 +26,35 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
 use crate::Result;
-use crate::answer::Task;
+use crate::answer::AbortOnDrop;
 use crate::error::Error;
-use crate::error::told::Told;
-use crate::wide_rows::trimmed;
+use crate::error::told::WireError;
+use crate::wide_rows::compact_batch;
 
-/// Frames that wait for a slow peer. All of a small answer (rows, their end, the trailers) goes out at once.
-const WAITING_FRAMES: usize = 3;
-/// A smaller answer is sent as it is: what compresses it costs more than its bytes.
-const WORTH_COMPRESSING_BYTES: usize = 64 << 10;
+/// Number of frames buffered for a slow peer. It lets a small response (rows, end of stream,
+/// trailers) go out at once.
+const FRAME_CHANNEL_CAPACITY: usize = 3;
+/// Smaller responses are sent uncompressed, because compression would cost more than it saves.
+const COMPRESSION_THRESHOLD_BYTES: usize = 64 << 10;
 
-const END: HeaderName = HeaderName::from_static("alluvium-end");
-const TOLD: HeaderName = HeaderName::from_static("alluvium-told");
+const STATS_TRAILER: HeaderName = HeaderName::from_static("alluvium-end");
+const ERROR_TRAILER: HeaderName = HeaderName::from_static("alluvium-told");
 
-/// Figures at the end of an answer.
+/// Statistics sent in the trailers of a successful response.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct End {
+pub(crate) struct StreamStats {
     pub rows_scanned: u64,
     pub shards: Vec<ShardId>,
     pub lag_ms: Option<u64>,
 }
 
-/// Rows as they come.
-pub(crate) type Batches = Pin<Box<dyn Stream<Item = Result<RecordBatch>> + Send>>;
+/// A stream of record batches.
+pub(crate) type BatchStream = Pin<Box<dyn Stream<Item = Result<RecordBatch>> + Send>>;
 
-fn trailer(name: HeaderName, value: &impl Serialize) -> HeaderMap {
+fn encode_trailer(name: HeaderName, value: &impl Serialize) -> HeaderMap {
     let text = serde_json::to_string(value).expect("writing to memory");
     let value = form_urlencoded::byte_serialize(text.as_bytes()).collect::<String>();
-    HeaderMap::from_iter([(name, HeaderValue::from_str(&value).expect("letters, digits and signs"))])
+    HeaderMap::from_iter([(name, HeaderValue::from_str(&value).expect("percent-encoded text is a valid header value"))])
 }
 
 fn read_trailer<T: for<'a> Deserialize<'a>>(trailers: &HeaderMap, name: &HeaderName) -> Option<T> {
@@ -60,75 +62,82 @@ fn read_trailer<T: for<'a> Deserialize<'a>>(trailers: &HeaderMap, name: &HeaderN
     serde_json::from_str(&text).ok()
 }
 
-/// A body of rows, made on the query threads; `end` is asked once they have ended well.
-pub(crate) fn body(on: &Handle, schema: &SchemaRef, rows: Batches, end: impl FnOnce() -> End + Send + 'static) -> Result<PeerBody> {
-    Ok(Sending::new(schema, rows, end, true)?.on_its_way(on))
+/// Returns a body that streams `rows`, encoded on `runtime`. `final_stats` is called once the
+/// stream has ended without error.
+pub(crate) fn streaming_body(
+    runtime: &Handle,
+    schema: &SchemaRef,
+    rows: BatchStream,
+    final_stats: impl FnOnce() -> StreamStats + Send + 'static,
+) -> Result<PeerBody> {
+    Ok(BatchEncoder::new(schema, rows, final_stats, true)?.spawn(runtime))
 }
 
-/// The same, once it is known whether the rows are little and no more than so many `batches`: then it is one piece that waits for no other
+/// Like [`streaming_body`], but first checks whether the result is small and has at most
+/// `max_batches` batches. If so, it is encoded inline as one frame, without a hand-off to another
 /// thread.
-pub(crate) async fn answer(
-    on: &Handle,
+pub(crate) async fn response_body(
+    runtime: &Handle,
     schema: &SchemaRef,
-    rows: Batches,
-    batches: usize,
-    end: impl FnOnce() -> End + Send + 'static,
+    rows: BatchStream,
+    max_batches: usize,
+    final_stats: impl FnOnce() -> StreamStats + Send + 'static,
 ) -> Result<PeerBody> {
-    let mut rows = rows.map_ok(trimmed).fuse();
-    let (mut first, mut bytes) = (Vec::new(), 0);
+    let mut rows = rows.map_ok(compact_batch).fuse();
+    let (mut buffered, mut bytes) = (Vec::new(), 0);
     let is_small = loop {
         let Some(batch) = rows.next().await else { break true };
-        bytes += batch.as_ref().map_or(WORTH_COMPRESSING_BYTES, RecordBatch::get_array_memory_size);
-        first.push(batch);
-        if first.len() > batches || bytes >= WORTH_COMPRESSING_BYTES {
+        bytes += batch.as_ref().map_or(COMPRESSION_THRESHOLD_BYTES, RecordBatch::get_array_memory_size);
+        buffered.push(batch);
+        if buffered.len() > max_batches || bytes >= COMPRESSION_THRESHOLD_BYTES {
             break false;
         }
     };
-    let rows = Box::pin(stream::iter(first).chain(rows));
-    let mut sending = Sending::new(schema, rows, end, !is_small)?;
+    let rows = Box::pin(stream::iter(buffered).chain(rows));
+    let mut encoder = BatchEncoder::new(schema, rows, final_stats, !is_small)?;
     if !is_small {
-        return Ok(sending.on_its_way(on));
+        return Ok(encoder.spawn(runtime));
     }
-    let mut whole = Vec::new();
+    let mut encoded = Vec::new();
     let trailers = loop {
-        whole.extend_from_slice(&sending.step().await);
-        if let Some(trailers) = sending.last.take() {
+        encoded.extend_from_slice(&encoder.encode_next().await);
+        if let Some(trailers) = encoder.trailers.take() {
             break trailers;
         }
     };
-    let frames = [Frame::data(Bytes::from(whole)), Frame::trailers(trailers)];
+    let frames = [Frame::data(Bytes::from(encoded)), Frame::trailers(trailers)];
     Ok(StreamBody::new(stream::iter(frames.map(Ok::<_, io::Error>))).boxed_unsync())
 }
 
-struct Sending<F> {
+struct BatchEncoder<F> {
     writer: StreamWriter<Vec<u8>>,
-    rows: Batches,
-    end: Option<F>,
-    /// The trailers, once the rows have ended.
-    last: Option<HeaderMap>,
+    rows: BatchStream,
+    final_stats: Option<F>,
+    /// The trailers, set once the input has ended.
+    trailers: Option<HeaderMap>,
 }
 
-impl<F: FnOnce() -> End + Send + 'static> Sending<F> {
-    fn new(schema: &SchemaRef, rows: Batches, end: F, compress: bool) -> Result<Sending<F>> {
-        let broken = |e: arrow::error::ArrowError| Error::Engine { message: format!("rows could not be sent to a peer: {e}") };
+impl<F: FnOnce() -> StreamStats + Send + 'static> BatchEncoder<F> {
+    fn new(schema: &SchemaRef, rows: BatchStream, final_stats: F, compress: bool) -> Result<BatchEncoder<F>> {
+        let encode_error = |e: arrow::error::ArrowError| Error::Internal { message: format!("failed to encode rows for a peer: {e}") };
         let compression = compress.then_some(CompressionType::LZ4_FRAME);
-        let options = IpcWriteOptions::default().try_with_compression(compression).map_err(broken)?;
-        let writer = StreamWriter::try_new_with_options(Vec::new(), schema, options).map_err(broken)?;
-        Ok(Sending { writer, rows, end: Some(end), last: None })
+        let options = IpcWriteOptions::default().try_with_compression(compression).map_err(encode_error)?;
+        let writer = StreamWriter::try_new_with_options(Vec::new(), schema, options).map_err(encode_error)?;
+        Ok(BatchEncoder { writer, rows, final_stats: Some(final_stats), trailers: None })
     }
 
-    /// Made by a task of its own.
-    fn on_its_way(mut self, on: &Handle) -> PeerBody {
-        let (frames, mut receiver) = mpsc::channel(WAITING_FRAMES);
-        let task = Task(on.spawn(async move {
-            while self.last.is_none() {
-                let bytes = self.step().await;
-                // h2 ends a connection at its 101st empty frame.
+    /// Spawns a task that encodes the batches, and returns the body that it feeds.
+    fn spawn(mut self, runtime: &Handle) -> PeerBody {
+        let (frames, mut receiver) = mpsc::channel(FRAME_CHANNEL_CAPACITY);
+        let task = AbortOnDrop(runtime.spawn(async move {
+            while self.trailers.is_none() {
+                let bytes = self.encode_next().await;
+                // h2 closes a connection at its 101st empty frame.
                 if !bytes.is_empty() && frames.send(Frame::data(bytes)).await.is_err() {
                     return;
                 }
             }
-            let _ = frames.send(Frame::trailers(self.last.take().unwrap_or_default())).await; // Nobody may be there.
+            let _ = frames.send(Frame::trailers(self.trailers.take().unwrap_or_default())).await; // The peer may have disconnected.
         }));
         let frames = stream::poll_fn(move |context| {
             let _running = &task;
@@ -137,140 +146,151 @@ impl<F: FnOnce() -> End + Send + 'static> Sending<F> {
         StreamBody::new(frames).boxed_unsync()
     }
 
-    /// The next bytes.
-    async fn step(&mut self) -> Bytes {
+    /// Encodes the next batch, or the end of the stream.
+    async fn encode_next(&mut self) -> Bytes {
         let written = match self.rows.next().await {
             Some(Ok(batch)) => self.writer.write(&batch),
             Some(Err(e)) => {
-                self.last = Some(trailer(TOLD, &Told::of(&e)));
+                self.trailers = Some(encode_trailer(ERROR_TRAILER, &WireError::from_error(&e)));
                 Ok(())
             }
             None => {
-                let end = self.end.take().expect("rows end once");
-                self.last = Some(trailer(END, &end()));
+                let final_stats = self.final_stats.take().expect("the stream ends only once");
+                self.trailers = Some(encode_trailer(STATS_TRAILER, &final_stats()));
                 self.writer.finish()
             }
         };
         if let Err(e) = written {
-            self.last = Some(trailer(TOLD, &Told::of(&Error::Engine { message: e.to_string() })));
+            self.trailers = Some(encode_trailer(ERROR_TRAILER, &WireError::from_error(&Error::Internal { message: e.to_string() })));
         }
         std::mem::take(self.writer.get_mut()).into()
     }
 }
 
-/// Rows from another node.
-pub(crate) struct Arriving {
-    from: NodeId,
-    /// Its name, for messages.
-    node: String,
+/// Decodes the batches that another node sends.
+pub(crate) struct BatchDecoder {
+    node_id: NodeId,
+    /// Name of the sending node, for error messages.
+    node_name: String,
     body: Incoming,
     decoder: StreamDecoder,
-    rest: Buffer,
-    /// Rows that came with the columns.
+    buffer: Buffer,
+    /// The first batch, if it was decoded while waiting for the schema.
     first: Option<RecordBatch>,
-    ended: Option<End>,
-    over: bool,
+    stats: Option<StreamStats>,
+    finished: bool,
 }
 
-impl Arriving {
-    pub(crate) fn new(from: NodeId, node: String, body: Incoming) -> Arriving {
+impl BatchDecoder {
+    pub(crate) fn new(node_id: NodeId, node_name: String, body: Incoming) -> BatchDecoder {
         let decoder = StreamDecoder::new();
-        Arriving { from, node, body, decoder, rest: Buffer::from(Vec::<u8>::new()), first: None, ended: None, over: false }
+        BatchDecoder {
+            node_id,
+            node_name,
+            body,
+            decoder,
+            buffer: Buffer::from(Vec::<u8>::new()),
+            first: None,
+            stats: None,
+            finished: false,
+        }
     }
 
-    /// The columns; waits for them.
+    /// Waits for the schema and returns it.
     pub(crate) async fn schema(&mut self) -> Result<SchemaRef> {
         loop {
             if let Some(schema) = self.decoder.schema() {
                 return Ok(schema);
             }
-            // An answer without rows brings its columns and its end at once.
-            if self.over {
-                return Err(self.lost("it sent no columns"));
+            // A response without rows delivers its schema and its trailers together.
+            if self.finished {
+                return Err(self.node_lost_error("its response has no schema"));
             }
-            self.first = self.step().await?;
+            self.first = self.decode_next().await?;
             if let Some(batch) = &self.first {
                 return Ok(batch.schema());
             }
         }
     }
 
-    /// Figures, once the rows have ended.
-    pub(crate) fn end(&self) -> Option<&End> {
-        self.ended.as_ref()
+    /// Returns the final statistics, once the stream has ended.
+    pub(crate) fn final_stats(&self) -> Option<&StreamStats> {
+        self.stats.as_ref()
     }
 
-    /// The next rows; `None` once all are there.
+    /// Returns the next batch, or `None` at the end of the stream.
     pub(crate) async fn next(&mut self) -> Result<Option<RecordBatch>> {
         if let Some(first) = self.first.take() {
             return Ok(Some(first));
         }
-        while !self.over {
-            if let Some(batch) = self.step().await? {
+        while !self.finished {
+            if let Some(batch) = self.decode_next().await? {
                 return Ok(Some(batch));
             }
         }
         Ok(None)
     }
 
-    async fn step(&mut self) -> Result<Option<RecordBatch>> {
-        while !self.rest.is_empty() {
-            let decoded = self.decoder.decode(&mut self.rest);
-            let decoded = decoded.map_err(|e| Error::Engine { message: format!("rows of {} cannot be read: {e}", self.node) })?;
+    async fn decode_next(&mut self) -> Result<Option<RecordBatch>> {
+        while !self.buffer.is_empty() {
+            let decoded = self.decoder.decode(&mut self.buffer);
+            let decoded =
+                decoded.map_err(|e| Error::Internal { message: format!("failed to decode rows from {}: {e}", self.node_name) })?;
             if decoded.is_some() {
                 return Ok(decoded);
             }
         }
         match self.body.frame().await {
             Some(Ok(frame)) => match frame.into_data() {
-                Ok(bytes) => self.rest = Buffer::from(bytes),
+                Ok(bytes) => self.buffer = Buffer::from(bytes),
                 Err(frame) => {
                     let trailers = frame.into_trailers().unwrap_or_default();
-                    self.over = true;
-                    if let Some(told) = read_trailer::<Told>(&trailers, &TOLD) {
-                        return Err(told.error());
+                    self.finished = true;
+                    if let Some(wire_error) = read_trailer::<WireError>(&trailers, &ERROR_TRAILER) {
+                        return Err(wire_error.into_error());
                     }
-                    self.ended = read_trailer(&trailers, &END);
-                    if self.ended.is_none() {
-                        return Err(self.lost("its answer ended early"));
+                    self.stats = read_trailer(&trailers, &STATS_TRAILER);
+                    if self.stats.is_none() {
+                        return Err(self.node_lost_error("its response was truncated"));
                     }
                 }
             },
             Some(Err(e)) => {
-                self.over = true;
-                return Err(self.lost(&e.to_string()));
+                self.finished = true;
+                return Err(self.node_lost_error(&e.to_string()));
             }
             None => {
-                self.over = true;
-                return Err(self.lost("its answer ended early"));
+                self.finished = true;
+                return Err(self.node_lost_error("its response was truncated"));
             }
         }
         Ok(None)
     }
 
-    fn lost(&self, why: &str) -> Error {
-        Error::Lost { node: Some(self.from), why: format!("{} was lost: {why}", self.node) }
+    fn node_lost_error(&self, reason: &str) -> Error {
+        Error::NodeLost { node: Some(self.node_id), reason: format!("{} is unreachable: {reason}", self.node_name) }
     }
 }
 
-impl std::fmt::Debug for Arriving {
+impl std::fmt::Debug for BatchDecoder {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Arriving").field("node", &self.node).finish_non_exhaustive()
+        f.debug_struct("BatchDecoder").field("node", &self.node_name).finish_non_exhaustive()
     }
 }
 
-/// The rest as a stream; `end` gets the figures.
-pub(crate) fn stream(arriving: Arriving, end: Arc<dyn Fn(&End) + Send + Sync>) -> Batches {
-    Box::pin(stream::try_unfold(arriving, move |mut arriving| {
-        let end = end.clone();
+/// Converts `decoder` into a stream of its remaining batches. `on_end` receives the final
+/// statistics.
+pub(crate) fn into_stream(decoder: BatchDecoder, on_end: Arc<dyn Fn(&StreamStats) + Send + Sync>) -> BatchStream {
+    Box::pin(stream::try_unfold(decoder, move |mut decoder| {
+        let on_end = on_end.clone();
         async move {
-            let batch = arriving.next().await?;
+            let batch = decoder.next().await?;
             if batch.is_none()
-                && let Some(figures) = arriving.end()
+                && let Some(stats) = decoder.final_stats()
             {
-                end(figures);
+                on_end(stats);
             }
-            Ok(batch.map(|batch| (batch, arriving)))
+            Ok(batch.map(|batch| (batch, decoder)))
         }
     }))
 }

@@ -1,4 +1,5 @@
-//! A stage's task on one node, whichever way it came there.
+//! Preparation of one task of a stage, shared by the gRPC transport and the single-request fast
+//! path.
 
 use std::sync::Arc;
 
@@ -9,42 +10,48 @@ use datafusion::physical_plan::{ExecutionPlan, ExecutionPlanProperties};
 use datafusion_distributed::DistributedLeafExec;
 
 use crate::distribute::allowed_steps;
-use crate::engine::Shortcuts;
-use crate::scope::Scope;
-use crate::shard_scan::{ScanParts, ShardScanExec};
-use crate::stop::checked;
-use crate::stretches::by_stretches;
+use crate::engine::Optimizations;
+use crate::scope::QueryContext;
+use crate::shard_scan::{ScanConfig, ShardScanExec};
+use crate::stop::with_cancellable_join_filters;
+use crate::stretches::with_run_aggregates;
 use crate::wide_rows;
 
-/// What the task of this number runs of a stage: its scans read the shards of its node.
-pub(super) fn task(stage: &Arc<dyn ExecutionPlan>, number: usize) -> Result<Arc<dyn ExecutionPlan>> {
-    let task = stage.clone().transform_up(|step| {
-        let variant = step.downcast_ref::<DistributedLeafExec>().map(|leaf| leaf.variants()[number].clone());
-        Ok(variant.map_or_else(|| Transformed::no(step), Transformed::yes))
+/// Returns the plan of task `task_index` of `stage`, whose scans read the shards of that task's
+/// node.
+pub(super) fn task_plan(stage: &Arc<dyn ExecutionPlan>, task_index: usize) -> Result<Arc<dyn ExecutionPlan>> {
+    let task = stage.clone().transform_up(|operator| {
+        let variant = operator.downcast_ref::<DistributedLeafExec>().map(|leaf| leaf.variants()[task_index].clone());
+        Ok(variant.map_or_else(|| Transformed::no(operator), Transformed::yes))
     })?;
     Ok(task.data)
 }
 
-/// A task as it runs here, if all its steps may: with what a plan loses on its way, and within this node's bounds.
-pub(super) fn ready(task: Arc<dyn ExecutionPlan>, scope: &Scope, pool: &Arc<dyn MemoryPool>) -> Result<Arc<dyn ExecutionPlan>> {
-    allowed_steps::check(&task)?;
-    let task = checked(task, &scope.stop)?;
-    let task = if scope.shortcuts == Shortcuts::On { by_stretches(task)? } else { task };
-    wide_rows::bounded(task, scope.batch_rows, pool).map_err(|e| scope.fail(e.into()))
+/// Prepares a task for execution on this node: checks the allowlist, restores what serialization
+/// drops (cancellation checks, run aggregates) and applies the batch size limits.
+pub(super) fn prepare(
+    task: Arc<dyn ExecutionPlan>,
+    query_ctx: &QueryContext,
+    pool: &Arc<dyn MemoryPool>,
+) -> Result<Arc<dyn ExecutionPlan>> {
+    allowed_steps::ensure_allowed(&task)?;
+    let task = with_cancellable_join_filters(task, &query_ctx.cancellation)?;
+    let task = if query_ctx.optimizations == Optimizations::On { with_run_aggregates(task)? } else { task };
+    wide_rows::apply_batch_limits(task, query_ctx.batch_rows, pool).map_err(|e| query_ctx.wrap_error(e.into()))
 }
 
-/// How many partitions the last step of a task takes its rows from.
-pub(super) fn partitions(task: &Arc<dyn ExecutionPlan>) -> usize {
+/// Returns the number of input partitions of the task's root operator.
+pub(super) fn input_partition_count(task: &Arc<dyn ExecutionPlan>) -> usize {
     task.children().into_iter().map(|input| input.output_partitioning().partition_count()).sum()
 }
 
-/// What the scans of a task read.
-pub(super) fn scans(task: &Arc<dyn ExecutionPlan>) -> Vec<ScanParts> {
+/// Returns the configuration of every scan in a task.
+pub(super) fn scan_configs(task: &Arc<dyn ExecutionPlan>) -> Vec<ScanConfig> {
     let mut scans = Vec::new();
-    let seen = task.apply(|step| {
-        scans.extend(step.downcast_ref::<ShardScanExec>().map(|scan| scan.parts().clone()));
+    let result = task.apply(|operator| {
+        scans.extend(operator.downcast_ref::<ShardScanExec>().map(|scan| scan.config().clone()));
         Ok(TreeNodeRecursion::Continue)
     });
-    seen.expect("nothing fails here");
+    result.expect("the visitor is infallible");
     scans
 }

@@ -1,7 +1,9 @@
-//! Queries that have work on this node: one scope each, whoever coordinates them (docs/rules.md#9).
+//! Registry of the query contexts on this node: one per query attempt, whichever node coordinates
+//! it (docs/rules.md#9).
 //!
-//! All parts of one run of a query that work here share its scope: one read point per shard, one end. The scope lives as
-//! long as a part of the run does. When the node that coordinates it goes away, the run is over.
+//! All tasks of one attempt on this node share its context, and so one read view per shard and one
+//! cancellation state. The context lives as long as any of those tasks. The attempt ends when its
+//! coordinator disconnects.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -9,54 +11,56 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 
 use crate::Result;
-use crate::distribute::calls::lost;
-use crate::distribute::head::Head;
-use crate::engine::Inner;
+use crate::distribute::calls::node_lost_error;
+use crate::distribute::head::QueryHeaders;
+use crate::engine::EngineState;
 use crate::error::Error;
-use crate::scope::Scope;
+use crate::scope::QueryContext;
 
-/// Runs with work here at once.
-const MAX_VISITS: usize = 4_096;
+/// Maximum number of query attempts with a context on this node.
+const MAX_CONTEXTS: usize = 4_096;
 
-/// The runs.
+/// Query contexts by attempt id.
 #[derive(Debug, Default)]
-pub(crate) struct Visits {
-    scopes: Mutex<HashMap<Arc<str>, Weak<Scope>>>,
+pub(crate) struct RemoteContexts {
+    contexts: Mutex<HashMap<Arc<str>, Weak<QueryContext>>>,
 }
 
-impl Visits {
-    /// Notes a run that this node coordinates, so that its parts here share its read points.
-    pub(crate) fn host(&self, scope: &Arc<Scope>) {
-        let mut scopes = self.scopes.lock();
-        scopes.retain(|_, scope| scope.strong_count() > 0);
-        scopes.insert(scope.run.clone(), Arc::downgrade(scope));
+impl RemoteContexts {
+    /// Registers an attempt that this node coordinates, so that its local tasks share its read
+    /// views.
+    pub(crate) fn register_local(&self, query_ctx: &Arc<QueryContext>) {
+        let mut contexts = self.contexts.lock();
+        contexts.retain(|_, query_ctx| query_ctx.strong_count() > 0);
+        contexts.insert(query_ctx.attempt_id.clone(), Arc::downgrade(query_ctx));
     }
 
-    /// The scope of a run, a new one where this is its first part here; an error where it had one that is gone.
-    pub(crate) async fn enter(&self, engine: &Inner, head: Head) -> Result<Arc<Scope>> {
-        head.wait_for_catalog(&engine.cluster).await?;
-        let mut scopes = self.scopes.lock();
-        if let Some(scope) = scopes.get(&head.run).and_then(Weak::upgrade) {
-            return Ok(scope);
+    /// Returns the context of an attempt, creating it for the attempt's first task on this node.
+    /// Fails if the context was pinned here and has since been released.
+    pub(crate) async fn get_or_create(&self, engine: &EngineState, query_headers: QueryHeaders) -> Result<Arc<QueryContext>> {
+        query_headers.wait_for_catalog(&engine.cluster).await?;
+        let mut contexts = self.contexts.lock();
+        if let Some(query_ctx) = contexts.get(&query_headers.attempt_id).and_then(Weak::upgrade) {
+            return Ok(query_ctx);
         }
-        let me = engine.cluster.node_id();
-        if head.visited.contains(&me) {
-            // New read points would have rows that the run's earlier scans had not.
-            return Err(lost(&engine.cluster, me, &"a connection broke, and with it went what the query had read there"));
+        let local_node = engine.cluster.node_id();
+        if query_headers.pinned_nodes.contains(&local_node) {
+            // New read views would contain rows that the attempt's earlier scans did not see.
+            return Err(node_lost_error(&engine.cluster, local_node, &"a connection broke and the query's read views on it were released"));
         }
-        scopes.retain(|_, scope| scope.strong_count() > 0);
-        if scopes.len() >= MAX_VISITS {
-            return Err(Error::TooMany { limit: MAX_VISITS });
+        contexts.retain(|_, query_ctx| query_ctx.strong_count() > 0);
+        if contexts.len() >= MAX_CONTEXTS {
+            return Err(Error::TooManyQueries { limit: MAX_CONTEXTS });
         }
-        let scope = Arc::new(Scope::visiting(engine.cluster.clone(), &head));
-        scopes.insert(head.run, Arc::downgrade(&scope));
-        Ok(scope)
+        let query_ctx = Arc::new(QueryContext::new_remote(engine.cluster.clone(), &query_headers));
+        contexts.insert(query_headers.attempt_id, Arc::downgrade(&query_ctx));
+        Ok(query_ctx)
     }
 
-    /// Nobody waits for this run any more.
-    pub(crate) fn over(&self, scope: &Scope) {
-        scope.stop.abandon();
-        scope.release();
-        self.scopes.lock().remove(&scope.run);
+    /// Cancels an attempt that has no requests left, and releases its context.
+    pub(crate) fn finish(&self, query_ctx: &QueryContext) {
+        query_ctx.cancellation.abandon();
+        query_ctx.release();
+        self.contexts.lock().remove(&query_ctx.attempt_id);
     }
 }

@@ -1,9 +1,11 @@
-//! Where a statement about one device goes, without planning it here.
+//! Routing of single-device statements without local planning.
 //!
-//! A statement that was planned and sent whole to the node of its one shard is remembered by its form, and with it which
-//! of its values may be the device. The next statement of that form goes to the node of that value's shard and is planned
-//! there only. A wrong guess is no wrong answer: whoever is asked plans the statement itself and refuses it if it is
-//! about shards that it has not; then the statement is planned here after all.
+//! When a statement is planned and then forwarded to the node of its only shard, its fingerprint is
+//! cached together with the positions of the literals that could be the routing tag's value. The
+//! next statement with that fingerprint goes straight to the node of that value's shard and is
+//! planned only there. A wrong guess cannot cause a wrong result: the receiving node plans the
+//! statement itself and rejects it if it needs other shards, and the statement is then planned
+//! locally.
 
 use std::collections::HashMap;
 
@@ -11,57 +13,60 @@ use model::ShardId;
 use model::point::routing_hash_of_tag;
 use parking_lot::Mutex;
 
-use crate::plan_cache::{Form, Value, Values};
-use crate::scope::Scope;
+use crate::plan_cache::{Fingerprint, LiteralValue, LiteralValues};
+use crate::scope::QueryContext;
 
-/// Forms remembered; beyond that all are forgotten, which costs each one planning.
-const REMEMBERED: usize = 1_024;
+/// Maximum number of cached fingerprints. A full cache is cleared, which costs one planning pass
+/// per fingerprint.
+const CAPACITY: usize = 1_024;
 
-/// The forms of statements that went whole to one node.
+/// Fingerprints of the statements that were forwarded to a single node.
 #[derive(Default)]
-pub(crate) struct WentWhole {
-    /// The values, by their place, that may be the device.
-    forms: Mutex<HashMap<Form, Vec<usize>>>,
+pub(crate) struct RouteCache {
+    /// For each fingerprint, the positions of the literals that could be the routing tag's value.
+    routes: Mutex<HashMap<Fingerprint, Vec<usize>>>,
 }
 
-impl WentWhole {
-    /// Whether no statement went whole to another node.
+impl RouteCache {
+    /// Returns whether no statement has been forwarded.
     pub(crate) fn is_empty(&self) -> bool {
-        self.forms.lock().is_empty()
+        self.routes.lock().is_empty()
     }
 
-    /// Whether statements of this form went whole to one node.
-    pub(crate) fn knows(&self, form: &Form) -> bool {
-        self.forms.lock().contains_key(form)
+    /// Returns whether statements with this fingerprint were forwarded.
+    pub(crate) fn contains(&self, fingerprint: &Fingerprint) -> bool {
+        self.routes.lock().contains_key(fingerprint)
     }
 
-    /// The shard that a statement is about, if that is known by its form.
-    pub(crate) fn shard(&self, scope: &Scope, form: &Form, values: &Values) -> Option<ShardId> {
-        let device = match self.forms.lock().get(form)?.as_slice() {
-            [device] => *device,
+    /// Predicts the shard that a statement reads, if its fingerprint has exactly one candidate
+    /// literal.
+    pub(crate) fn predict_shard(&self, query_ctx: &QueryContext, fingerprint: &Fingerprint, values: &LiteralValues) -> Option<ShardId> {
+        let position = match self.routes.lock().get(fingerprint)?.as_slice() {
+            [position] => *position,
             _ => return None,
         };
-        shard_of(scope, values.get(device)?)
+        shard_of(query_ctx, values.get(position)?)
     }
 
-    /// Takes note of what planning has shown: the one shard that the statement goes whole to, or that there is none.
-    pub(crate) fn note(&self, scope: &Scope, form: Form, values: &Values, shard: Option<ShardId>) {
-        let mut forms = self.forms.lock();
+    /// Records the outcome of planning: the single shard for which the statement is forwarded, or
+    /// `None` if it is not forwarded.
+    pub(crate) fn record(&self, query_ctx: &QueryContext, fingerprint: Fingerprint, values: &LiteralValues, shard: Option<ShardId>) {
+        let mut routes = self.routes.lock();
         let Some(shard) = shard else {
-            forms.remove(&form);
+            routes.remove(&fingerprint);
             return;
         };
-        if forms.len() >= REMEMBERED {
-            forms.clear();
+        if routes.len() >= CAPACITY {
+            routes.clear();
         }
-        let fits = |value: &Value| shard_of(scope, value) == Some(shard);
-        let all = || (0..values.len()).collect();
-        forms.entry(form).or_insert_with(all).retain(|place| values.get(*place).is_some_and(fits));
+        let maps_to_shard = |value: &LiteralValue| shard_of(query_ctx, value) == Some(shard);
+        let all_positions = || (0..values.len()).collect();
+        routes.entry(fingerprint).or_insert_with(all_positions).retain(|position| values.get(*position).is_some_and(maps_to_shard));
     }
 }
 
-fn shard_of(scope: &Scope, device: &Value) -> Option<ShardId> {
-    let Value::Tag(device) = device else { return None };
-    let database = scope.catalog.database(&scope.database)?;
-    Some(scope.cluster.shard_map().range_of(routing_hash_of_tag(database.id, device)).shard)
+fn shard_of(query_ctx: &QueryContext, device: &LiteralValue) -> Option<ShardId> {
+    let LiteralValue::Tag(device) = device else { return None };
+    let database = query_ctx.catalog.database(&query_ctx.database)?;
+    Some(query_ctx.cluster.shard_map().range_of(routing_hash_of_tag(database.id, device)).shard)
 }

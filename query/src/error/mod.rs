@@ -1,4 +1,4 @@
-//! What goes wrong between a question and its answer, and where in the text.
+//! Query errors and their positions in the SQL text.
 
 mod engine;
 mod habits;
@@ -13,282 +13,283 @@ use datafusion::sql::sqlparser::tokenizer::{Location, TokenWithSpan};
 use model::{Catalog, ErrorKind, NodeId, ShardId};
 use thiserror::Error;
 
-/// A place in the SQL text, counted from 1.
+/// A position in the SQL text. Lines and columns start at 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Place {
-    /// The line.
+pub struct SqlPosition {
+    /// Line number.
     pub line: u64,
-    /// The column, in characters.
+    /// Column number, in characters.
     pub column: u64,
 }
 
-/// An error of this crate; [`kind`](Error::kind) tells what can be done about it.
+/// A query error. [`kind`](Error::kind) classifies it for the caller.
 #[derive(Debug, Error)]
 pub enum Error {
-    /// The text is no SQL, names what is not there, or asks what cannot be computed.
+    /// The statement has a syntax error, names something that does not exist, or cannot be
+    /// evaluated.
     #[error("{message}")]
     Sql {
-        /// What is wrong.
+        /// Description of the problem.
         message: String,
-        /// Where, if known.
-        place: Option<Place>,
+        /// Position in the SQL text, if known.
+        position: Option<SqlPosition>,
     },
-    /// The text is larger or deeper than what is planned.
-    #[error("{what}, the limit is {limit}{setting}")]
+    /// The statement exceeds a size or complexity limit.
+    #[error("{description}, the limit is {limit}{setting}")]
     TooLarge {
-        /// What there is too much of.
-        what: String,
-        /// How much there may be.
+        /// Description of the exceeded limit.
+        description: String,
+        /// Value of the limit.
         limit: usize,
-        /// ` (setting …)` where one can change it.
+        /// ` (setting …)` if the limit is configurable, otherwise empty.
         setting: &'static str,
     },
-    /// The statement writes or touches the server's files.
-    #[error("{what} is not allowed: {instead}")]
-    Refused {
-        /// The statement.
-        what: String,
-        /// What to do instead.
-        instead: String,
+    /// The statement would write data or access the server's files.
+    #[error("{statement} is not allowed: {hint}")]
+    NotAllowed {
+        /// The kind of statement.
+        statement: String,
+        /// The supported alternative.
+        hint: String,
     },
-    /// The statement changes something and came through a door that only reads.
-    #[error("{what} changes something and this request only reads: send it with POST")]
+    /// The statement modifies state, but the request is read-only.
+    #[error("{statement} is not allowed in a read-only request: send it with POST")]
     ReadOnly {
-        /// The statement.
-        what: String,
+        /// The kind of statement.
+        statement: String,
     },
-    /// Part of the language, not built yet.
-    #[error("{what} is not available yet")]
-    NotYet {
-        /// The statement.
-        what: String,
+    /// The feature is planned but not implemented yet.
+    #[error("{feature} is not implemented yet")]
+    NotImplemented {
+        /// The feature.
+        feature: String,
     },
-    /// A database that nobody created.
+    /// The database does not exist.
     #[error("database not found: \"{name}\"")]
-    NoDatabase {
-        /// Its name.
+    DatabaseNotFound {
+        /// Name of the database.
         name: String,
     },
-    /// No query of that number is running.
+    /// No running query has this id.
     #[error("query {id} is not running")]
-    NoQuery {
-        /// Its number.
+    QueryNotFound {
+        /// The query id.
         id: u64,
     },
-    /// The deadline passed.
-    #[error("the query was stopped at its deadline of {after:?}: ask for less, or give it longer with ?timeout=")]
-    Deadline {
-        /// How long it had.
-        after: Duration,
+    /// The query exceeded its deadline.
+    #[error("query timed out after {timeout:?}: narrow the query, or raise the limit with ?timeout=")]
+    DeadlineExceeded {
+        /// The query's timeout.
+        timeout: Duration,
     },
-    /// Somebody killed it.
+    /// The query was cancelled by `KILL QUERY`.
     #[error("query {id} was killed")]
     Killed {
-        /// Its number.
+        /// The query id.
         id: u64,
     },
-    /// As many queries are running as may.
-    #[error("{limit} queries are running already: try again (setting query_max_concurrent)")]
-    TooMany {
-        /// How many may run.
+    /// The node's concurrency limit is reached.
+    #[error("too many concurrent queries, the limit is {limit}: try again (setting query_max_concurrent)")]
+    TooManyQueries {
+        /// Maximum number of concurrent queries.
         limit: usize,
     },
-    /// As many queries of one token are running as may.
-    #[error("{limit} queries of token '{token}' are running already: try again (setting query_max_concurrent_per_token)")]
-    TooManyOfToken {
-        /// Its name.
+    /// The token's concurrency limit is reached.
+    #[error("too many concurrent queries for token '{token}', the limit is {limit}: try again (setting query_max_concurrent_per_token)")]
+    TooManyQueriesForToken {
+        /// Name of the token.
         token: String,
-        /// How many may run.
+        /// Maximum number of concurrent queries per token.
         limit: usize,
     },
-    /// The asker's token does not allow it.
+    /// The client's token does not permit the statement.
     #[error(transparent)]
     Forbidden(#[from] cluster::Forbidden),
-    /// The query needs more memory or spill space than it may have.
-    #[error("the query needs more memory than it may have: {message}")]
-    OverMemory {
-        /// DataFusion's account of who wanted how much.
+    /// The query exceeded the memory or spill limit.
+    #[error("query memory limit exceeded: {message}")]
+    MemoryLimitExceeded {
+        /// The consumer that failed and the size of its request.
         message: String,
     },
-    /// A row is too wide for batches of as many rows as the query has: with fewer it may go on.
-    #[error("the query needs more memory than it may have: a row of {row_bytes} bytes came where it may be repeated many times")]
-    Wide {
-        /// What the row takes.
+    /// A row is too wide for the query's batch size. A retry with smaller batches may succeed.
+    #[error("query memory limit exceeded: a row of {row_bytes} bytes may be repeated many times in one batch")]
+    RowTooWide {
+        /// Size of the row in bytes.
         row_bytes: u64,
     },
-    /// A shard is not read where it was thought to be.
-    #[error("{why}")]
-    Elsewhere {
+    /// The shard is not served by the node that the query expected.
+    #[error("{reason}")]
+    ShardMoved {
         /// The shard.
         shard: ShardId,
-        /// Where it was looked for.
-        why: String,
+        /// Description of the failed lookup.
+        reason: String,
     },
-    /// A replica's rows are older than the asker allows.
-    #[error("{why}")]
-    TooOld {
+    /// The replica is staler than the query's `max_lag` allows.
+    #[error("{reason}")]
+    ReplicaTooStale {
         /// The shard.
         shard: ShardId,
-        /// How old they are, and how old they might be.
-        why: String,
+        /// The replica's staleness and the limit.
+        reason: String,
     },
-    /// A node that worked on the query went away.
-    #[error("{why}")]
-    Lost {
-        /// The node, as long as its shards are not named.
+    /// A node that worked on the query became unreachable.
+    #[error("{reason}")]
+    NodeLost {
+        /// The node; `None` if it is unknown or `reason` already names its shards.
         node: Option<NodeId>,
-        /// Which node, and what was seen of it.
-        why: String,
+        /// The node's name and the observed failure.
+        reason: String,
     },
-    /// The rows have a newer schema than the plan.
+    /// The data has a newer schema than the plan.
     #[error("{message}")]
     StaleSchema {
-        /// Which table, and the versions.
+        /// The table and the two schema versions.
         message: String,
     },
-    /// Rows of a shard are damaged where the query wants them.
-    #[error("could not read shard {shard}: {why}")]
-    Damaged {
+    /// The query read corrupt data.
+    #[error("could not read shard {shard}: {reason}")]
+    Corruption {
         /// The shard.
         shard: ShardId,
-        /// Which file, and where.
-        why: String,
-        /// Whether a whole file is on its way to its place.
-        is_repaired: bool,
+        /// The corrupt file and the location in it.
+        reason: String,
+        /// Whether an intact copy of the file is being fetched.
+        is_repairing: bool,
     },
-    /// Something that another try may find mended.
-    #[error("{why}")]
-    Later {
-        /// What.
-        why: String,
+    /// A transient failure. A retry may succeed.
+    #[error("{reason}")]
+    Unavailable {
+        /// Description of the failure.
+        reason: String,
     },
-    /// Another node has ended its part of the query.
-    #[error("{why}")]
-    Ended {
-        /// Why.
-        why: String,
+    /// Another node cancelled its part of the query.
+    #[error("{reason}")]
+    RemoteCancelled {
+        /// The reason that the node reported.
+        reason: String,
     },
-    /// Whoever asked has left.
-    #[error("nobody waits for the answer any more")]
+    /// The client disconnected.
+    #[error("query cancelled: the client disconnected")]
     Abandoned,
-    /// The node is stopping.
+    /// The node is shutting down.
     #[error("the node is shutting down")]
     ShuttingDown,
-    /// Agreement or a shard failed.
+    /// A consensus or shard operation failed.
     #[error(transparent)]
     Cluster(#[from] cluster::Error),
-    /// Storage failed while rows were read.
+    /// A storage read failed.
     #[error(transparent)]
     Storage(#[from] storage::Error),
-    /// A mistake in the engine or in this crate.
-    #[error("the query failed inside the engine: {message}")]
-    Engine {
-        /// What the engine says.
+    /// A bug in DataFusion or in this crate.
+    #[error("internal query error: {message}")]
+    Internal {
+        /// Description of the failure.
         message: String,
     },
 }
 
 impl Error {
-    /// A replica's rows may be older than the asker allows.
-    pub(crate) fn too_old(shard: ShardId, age: Duration, limit: Duration) -> Error {
+    /// Creates an [`Error::ReplicaTooStale`] for a replica whose staleness `age` exceeds `limit`.
+    pub(crate) fn replica_too_stale(shard: ShardId, age: Duration, limit: Duration) -> Error {
         let (age, limit) = (age.as_secs_f64(), limit.as_secs_f64());
-        let why = format!(
-            "shard {shard} can only be read as it was {age:.1} s ago, older than max_lag={limit}s allows: ask again, or allow more"
-        );
-        Error::TooOld { shard, why }
+        let reason =
+            format!("replica of shard {shard} is {age:.1} s behind, more than max_lag={limit}s allows: try again, or raise max_lag");
+        Error::ReplicaTooStale { shard, reason }
     }
 
-    /// What storage says to whoever reads rows of a shard.
-    pub(crate) fn of_rows(shard: ShardId, e: storage::Error) -> Error {
+    /// Converts a storage error from a scan of `shard`.
+    pub(crate) fn from_scan_error(shard: ShardId, e: storage::Error) -> Error {
         match e {
             storage::Error::Corrupt { .. } | storage::Error::Repairing { .. } => {
-                Error::Damaged { shard, why: e.to_string(), is_repaired: e.kind() == ErrorKind::TryAgain }
+                Error::Corruption { shard, reason: e.to_string(), is_repairing: e.kind() == ErrorKind::Unavailable }
             }
             other => other.into(),
         }
     }
 
-    /// What the one who gets it can do about it.
+    /// Classifies the error for the caller.
     pub fn kind(&self) -> ErrorKind {
         match self {
             Error::Sql { .. }
             | Error::TooLarge { .. }
-            | Error::Refused { .. }
+            | Error::NotAllowed { .. }
             | Error::ReadOnly { .. }
-            | Error::NotYet { .. }
-            | Error::NoDatabase { .. }
-            | Error::NoQuery { .. }
-            | Error::Deadline { .. }
+            | Error::NotImplemented { .. }
+            | Error::DatabaseNotFound { .. }
+            | Error::QueryNotFound { .. }
+            | Error::DeadlineExceeded { .. }
             | Error::Killed { .. }
             | Error::Forbidden(_)
-            | Error::Ended { .. }
-            | Error::Wide { .. }
-            | Error::OverMemory { .. } => ErrorKind::YourRequest,
-            Error::TooMany { .. }
-            | Error::TooManyOfToken { .. }
-            | Error::Elsewhere { .. }
-            | Error::TooOld { .. }
-            | Error::Damaged { is_repaired: true, .. }
-            | Error::Later { .. }
-            | Error::Lost { .. }
+            | Error::RemoteCancelled { .. }
+            | Error::RowTooWide { .. }
+            | Error::MemoryLimitExceeded { .. } => ErrorKind::InvalidRequest,
+            Error::TooManyQueries { .. }
+            | Error::TooManyQueriesForToken { .. }
+            | Error::ShardMoved { .. }
+            | Error::ReplicaTooStale { .. }
+            | Error::Corruption { is_repairing: true, .. }
+            | Error::Unavailable { .. }
+            | Error::NodeLost { .. }
             | Error::StaleSchema { .. }
             | Error::Abandoned
-            | Error::ShuttingDown => ErrorKind::TryAgain,
+            | Error::ShuttingDown => ErrorKind::Unavailable,
             Error::Cluster(e) => e.kind(),
             Error::Storage(e) => e.kind(),
-            Error::Damaged { is_repaired: false, .. } | Error::Engine { .. } => ErrorKind::Broken,
+            Error::Corruption { is_repairing: false, .. } | Error::Internal { .. } => ErrorKind::Internal,
         }
     }
 
-    /// Where in the text, if known.
-    pub fn place(&self) -> Option<Place> {
+    /// Returns the position in the SQL text, if known.
+    pub fn position(&self) -> Option<SqlPosition> {
         match self {
-            Error::Sql { place, .. } => *place,
+            Error::Sql { position, .. } => *position,
             _ => None,
         }
     }
 
-    /// Whether it says that a database, table or column is not there.
-    pub(crate) fn misses_a_name(&self) -> bool {
+    /// Returns whether the error is about a missing database, table or column.
+    pub(crate) fn is_not_found(&self) -> bool {
         match self {
-            Error::NoDatabase { .. } => true,
+            Error::DatabaseNotFound { .. } => true,
             Error::Sql { message, .. } => message.contains("' not found") || message.contains("No field named"),
             _ => false,
         }
     }
 
-    /// An error about the text as a whole.
+    /// Creates an [`Error::Sql`] without a position.
     pub(crate) fn sql(message: impl Into<String>) -> Error {
-        Error::Sql { message: message.into(), place: None }
+        Error::Sql { message: message.into(), position: None }
     }
 
-    /// An error about what begins there.
-    pub(crate) fn sql_at(message: impl Into<String>, at: Location) -> Error {
-        Error::Sql { message: message.into(), place: Some(Place { line: at.line, column: at.column }) }
+    /// Creates an [`Error::Sql`] at `location`.
+    pub(crate) fn sql_at(message: impl Into<String>, location: Location) -> Error {
+        Error::Sql { message: message.into(), position: Some(SqlPosition { line: location.line, column: location.column }) }
     }
 
-    /// This error with its place, if it is that the text ends too early: the parser does not say where that is.
-    pub(crate) fn in_text(self, sql: &str) -> Error {
+    /// Adds the position to an unexpected-end-of-input error, for which the parser reports none.
+    pub(crate) fn with_eof_position(self, sql: &str) -> Error {
         match self {
-            Error::Sql { message, place: None } if message.ends_with("found: EOF") => {
+            Error::Sql { message, position: None } if message.ends_with("found: EOF") => {
                 let sql = sql.trim_end();
                 let last_line = sql.rsplit('\n').next().unwrap_or_default();
-                let place = Place { line: 1 + sql.matches('\n').count() as u64, column: 1 + last_line.chars().count() as u64 };
-                Error::Sql { message, place: Some(place) }
+                let position = SqlPosition { line: 1 + sql.matches('\n').count() as u64, column: 1 + last_line.chars().count() as u64 };
+                Error::Sql { message, position: Some(position) }
             }
             other => other,
         }
     }
 
-    /// This error with the way out that the statement's `tokens` show, or the `catalog` as its asker sees it.
-    pub(crate) fn with_way_out(self, tokens: &[TokenWithSpan], catalog: &Catalog) -> Error {
-        let Error::Sql { message, place } = self else { return self };
-        let with_hint = || habits::hint(&message, tokens).map(|hint| format!("{message} ({hint})"));
-        Error::Sql { message: names::no_table(&message, catalog).or_else(with_hint).unwrap_or(message), place }
+    /// Adds a hint, derived from the statement's `tokens` or from the `catalog` as the client may
+    /// see it.
+    pub(crate) fn with_hint(self, tokens: &[TokenWithSpan], catalog: &Catalog) -> Error {
+        let Error::Sql { message, position } = self else { return self };
+        let append_hint = || habits::hint(&message, tokens).map(|hint| format!("{message} ({hint})"));
+        Error::Sql { message: names::table_not_found(&message, catalog).or_else(append_hint).unwrap_or(message), position }
     }
 
-    /// Carries this error through DataFusion; [`From`] finds it again.
-    pub(crate) fn inside(self) -> DataFusionError {
+    /// Wraps the error in a [`DataFusionError`]. The [`From`] conversion unwraps it again.
+    pub(crate) fn into_datafusion(self) -> DataFusionError {
         DataFusionError::External(Box::new(self))
     }
 }

@@ -1,134 +1,142 @@
-//! An error on its way from one node of a query to another.
+//! Wire format of query errors between nodes.
 //!
-//! DataFusion carries its errors between nodes as text, and what carries them may quote it. Ours keep their kind and their
-//! nouns in it: a mark, then JSON in signs that nobody quotes.
+//! DataFusion passes errors between nodes as text, and each layer may quote or escape it. To
+//! preserve the kind and the fields, an error is encoded as a marker followed by percent-encoded
+//! JSON, which quoting leaves unchanged.
 
 use model::{ErrorKind, NodeId, ShardId};
 use serde::{Deserialize, Serialize};
 
 use super::Error;
 
-/// Stands before the JSON.
-const MARK: &str = "alluvium-told-";
+/// Prefix of the encoded JSON.
+const MARKER: &str = "alluvium-told-";
 
-/// What is kept of an error.
+/// The serializable form of an [`Error`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Told {
-    kind: Kind,
+pub(crate) struct WireError {
+    kind: WireErrorKind,
     message: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     shard: Option<ShardId>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     node: Option<NodeId>,
-    /// Of an error over memory that fewer rows in a batch may help.
+    /// Row size, for a memory error that smaller batches may resolve.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     row_bytes: Option<u64>,
-    /// Where as many queries are under way as may: how many. Older programs take it for another reason to try again.
+    /// The concurrency limit that was reached. Older versions treat the error as a generic
+    /// retryable one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    most_queries: Option<usize>,
-    /// Of a query that somebody killed: its number. Older programs take it for one that has ended for another reason.
+    max_queries: Option<usize>,
+    /// Id of a killed query. Older versions treat the error as a generic cancellation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     killed: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum Kind {
-    YourRequest,
-    NoDatabase,
-    OverMemory,
-    TryAgain,
-    Broken,
-    /// The shard is not read where it was thought to be.
-    Elsewhere,
-    /// The shard has another range than the question was planned with.
+enum WireErrorKind {
+    InvalidRequest,
+    DatabaseNotFound,
+    MemoryLimitExceeded,
+    Unavailable,
+    Internal,
+    /// The shard is not served by the expected node.
+    ShardMoved,
+    /// The shard's range differs from the one that the query was planned with.
     RangeChanged,
-    /// The question was planned with an older schema than the rows have.
+    /// The query was planned with an older schema than the data has.
     StaleSchema,
-    /// A replica's rows are older than the asker allows.
-    TooOld,
-    /// A node went away.
-    Lost,
-    Ended,
+    /// The replica is staler than the query allows.
+    ReplicaTooStale,
+    /// A node became unreachable.
+    NodeLost,
+    Cancelled,
 }
 
-impl Told {
-    /// What there is to tell.
-    pub(crate) fn of(e: &Error) -> Told {
+impl WireError {
+    /// Converts an error to its wire form.
+    pub(crate) fn from_error(e: &Error) -> WireError {
         let (kind, shard) = match e {
-            Error::NoDatabase { .. } => (Kind::NoDatabase, None),
-            Error::OverMemory { .. } | Error::Wide { .. } => (Kind::OverMemory, None),
-            Error::Deadline { .. } | Error::Killed { .. } => (Kind::Ended, None),
-            Error::Elsewhere { shard, .. } => (Kind::Elsewhere, Some(*shard)),
-            Error::Cluster(cluster::Error::NotHere { shard, .. } | cluster::Error::NoLeader { shard }) => (Kind::Elsewhere, Some(*shard)),
-            Error::Cluster(cluster::Error::RangeChanged { shard }) => (Kind::RangeChanged, Some(*shard)),
-            Error::TooOld { shard, .. } => (Kind::TooOld, Some(*shard)),
-            // Older programs take it for any other reason of its kind.
-            Error::Damaged { shard, is_repaired: true, .. } => (Kind::TryAgain, Some(*shard)),
-            Error::Damaged { shard, is_repaired: false, .. } => (Kind::Broken, Some(*shard)),
-            Error::StaleSchema { .. } | Error::Storage(storage::Error::StaleSchema { .. }) => (Kind::StaleSchema, None),
-            // To whoever asked, a node that stops is one that went away. So is one that took the asker to have left.
-            Error::Lost { .. } | Error::Abandoned | Error::ShuttingDown => (Kind::Lost, None),
+            Error::DatabaseNotFound { .. } => (WireErrorKind::DatabaseNotFound, None),
+            Error::MemoryLimitExceeded { .. } | Error::RowTooWide { .. } => (WireErrorKind::MemoryLimitExceeded, None),
+            Error::DeadlineExceeded { .. } | Error::Killed { .. } => (WireErrorKind::Cancelled, None),
+            Error::ShardMoved { shard, .. } => (WireErrorKind::ShardMoved, Some(*shard)),
+            Error::Cluster(cluster::Error::NotLeader { shard, .. } | cluster::Error::NoLeader { shard }) => {
+                (WireErrorKind::ShardMoved, Some(*shard))
+            }
+            Error::Cluster(cluster::Error::RangeChanged { shard }) => (WireErrorKind::RangeChanged, Some(*shard)),
+            Error::ReplicaTooStale { shard, .. } => (WireErrorKind::ReplicaTooStale, Some(*shard)),
+            // Older versions treat these as generic errors of the same kind.
+            Error::Corruption { shard, is_repairing: true, .. } => (WireErrorKind::Unavailable, Some(*shard)),
+            Error::Corruption { shard, is_repairing: false, .. } => (WireErrorKind::Internal, Some(*shard)),
+            Error::StaleSchema { .. } | Error::Storage(storage::Error::StaleSchema { .. }) => (WireErrorKind::StaleSchema, None),
+            // To the coordinator, a node that shuts down is a lost node. So is one that considers
+            // the coordinator disconnected.
+            Error::NodeLost { .. } | Error::Abandoned | Error::ShuttingDown => (WireErrorKind::NodeLost, None),
             other => match other.kind() {
-                ErrorKind::YourRequest => (Kind::YourRequest, None),
-                ErrorKind::TryAgain => (Kind::TryAgain, None),
-                ErrorKind::Broken => (Kind::Broken, None),
+                ErrorKind::InvalidRequest => (WireErrorKind::InvalidRequest, None),
+                ErrorKind::Unavailable => (WireErrorKind::Unavailable, None),
+                ErrorKind::Internal => (WireErrorKind::Internal, None),
             },
         };
         let message = match e {
-            Error::NoDatabase { name } => name.clone(),
-            Error::OverMemory { message } | Error::Engine { message } | Error::Damaged { why: message, .. } => message.clone(),
+            Error::DatabaseNotFound { name } => name.clone(),
+            Error::MemoryLimitExceeded { message } | Error::Internal { message } | Error::Corruption { reason: message, .. } => {
+                message.clone()
+            }
             other => other.to_string(),
         };
-        let node = if let Error::Lost { node, .. } = e { *node } else { None };
-        let row_bytes = if let Error::Wide { row_bytes } = e { Some(*row_bytes) } else { None };
-        let most_queries = if let Error::TooMany { limit } = e { Some(*limit) } else { None };
+        let node = if let Error::NodeLost { node, .. } = e { *node } else { None };
+        let row_bytes = if let Error::RowTooWide { row_bytes } = e { Some(*row_bytes) } else { None };
+        let max_queries = if let Error::TooManyQueries { limit } = e { Some(*limit) } else { None };
         let killed = if let Error::Killed { id } = e { Some(*id) } else { None };
-        Told { kind, message, shard, node, row_bytes, most_queries, killed }
+        WireError { kind, message, shard, node, row_bytes, max_queries, killed }
     }
 
-    /// The error on this side.
-    pub(crate) fn error(self) -> Error {
+    /// Converts back to an [`Error`] on the receiving node.
+    pub(crate) fn into_error(self) -> Error {
         let message = self.message;
         match self.kind {
-            Kind::YourRequest => Error::sql(message),
-            Kind::NoDatabase => Error::NoDatabase { name: message },
-            Kind::OverMemory => match self.row_bytes {
-                Some(row_bytes) => Error::Wide { row_bytes },
-                None => Error::OverMemory { message },
+            WireErrorKind::InvalidRequest => Error::sql(message),
+            WireErrorKind::DatabaseNotFound => Error::DatabaseNotFound { name: message },
+            WireErrorKind::MemoryLimitExceeded => match self.row_bytes {
+                Some(row_bytes) => Error::RowTooWide { row_bytes },
+                None => Error::MemoryLimitExceeded { message },
             },
-            Kind::TryAgain => match (self.shard, self.most_queries) {
-                (Some(shard), _) => Error::Damaged { shard, why: message, is_repaired: true },
-                (None, Some(limit)) => Error::TooMany { limit },
-                (None, None) => Error::Later { why: message },
+            WireErrorKind::Unavailable => match (self.shard, self.max_queries) {
+                (Some(shard), _) => Error::Corruption { shard, reason: message, is_repairing: true },
+                (None, Some(limit)) => Error::TooManyQueries { limit },
+                (None, None) => Error::Unavailable { reason: message },
             },
-            Kind::Broken => match self.shard {
-                Some(shard) => Error::Damaged { shard, why: message, is_repaired: false },
-                None => Error::Engine { message },
+            WireErrorKind::Internal => match self.shard {
+                Some(shard) => Error::Corruption { shard, reason: message, is_repairing: false },
+                None => Error::Internal { message },
             },
-            Kind::Elsewhere => Error::Elsewhere { shard: self.shard.unwrap_or(ShardId(0)), why: message },
-            Kind::TooOld => Error::TooOld { shard: self.shard.unwrap_or(ShardId(0)), why: message },
-            Kind::RangeChanged => cluster::Error::RangeChanged { shard: self.shard.unwrap_or(ShardId(0)) }.into(),
-            Kind::StaleSchema => Error::StaleSchema { message },
-            Kind::Lost => Error::Lost { node: self.node, why: message },
-            Kind::Ended => match self.killed {
+            WireErrorKind::ShardMoved => Error::ShardMoved { shard: self.shard.unwrap_or(ShardId(0)), reason: message },
+            WireErrorKind::ReplicaTooStale => Error::ReplicaTooStale { shard: self.shard.unwrap_or(ShardId(0)), reason: message },
+            WireErrorKind::RangeChanged => cluster::Error::RangeChanged { shard: self.shard.unwrap_or(ShardId(0)) }.into(),
+            WireErrorKind::StaleSchema => Error::StaleSchema { message },
+            WireErrorKind::NodeLost => Error::NodeLost { node: self.node, reason: message },
+            WireErrorKind::Cancelled => match self.killed {
                 Some(id) => Error::Killed { id },
-                None => Error::Ended { why: message },
+                None => Error::RemoteCancelled { reason: message },
             },
         }
     }
 
-    /// As text that [`find`](Told::find) finds in whatever is put around it.
-    pub(crate) fn text(&self) -> String {
+    /// Encodes the error as text that [`find`](WireError::find) can extract from any enclosing
+    /// message.
+    pub(crate) fn encode(&self) -> String {
         let json = serde_json::to_vec(self).expect("writing to memory");
-        format!("{MARK}{}", form_urlencoded::byte_serialize(&json).collect::<String>())
+        format!("{MARKER}{}", form_urlencoded::byte_serialize(&json).collect::<String>())
     }
 
-    /// What is told somewhere in a text.
-    pub(crate) fn find(text: &str) -> Option<Told> {
-        let (_, rest) = text.split_once(MARK)?;
-        let quoted = |c: char| !(c.is_ascii_alphanumeric() || matches!(c, '%' | '+' | '*' | '-' | '.' | '_'));
-        let (json, _) = form_urlencoded::parse(rest.split(quoted).next()?.as_bytes()).next()?;
+    /// Extracts an encoded error from `text`.
+    pub(crate) fn find(text: &str) -> Option<WireError> {
+        let (_, rest) = text.split_once(MARKER)?;
+        let is_delimiter = |c: char| !(c.is_ascii_alphanumeric() || matches!(c, '%' | '+' | '*' | '-' | '.' | '_'));
+        let (json, _) = form_urlencoded::parse(rest.split(is_delimiter).next()?.as_bytes()).next()?;
         serde_json::from_str(&json).ok()
     }
 }
@@ -140,27 +148,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_error_survives_as_text() {
+    fn errors_round_trip_through_text() {
         for e in [
-            Error::NoDatabase { name: "x \"y\"".to_owned() },
-            Error::Elsewhere { shard: ShardId(7), why: "led by another".to_owned() },
-            Error::too_old(ShardId(7), Duration::from_secs(75), Duration::from_secs(10)),
+            Error::DatabaseNotFound { name: "x \"y\"".to_owned() },
+            Error::ShardMoved { shard: ShardId(7), reason: "led by another".to_owned() },
+            Error::replica_too_stale(ShardId(7), Duration::from_secs(75), Duration::from_secs(10)),
             Error::StaleSchema { message: "old".to_owned() },
             cluster::Error::RangeChanged { shard: ShardId(4) }.into(),
-            Error::Lost { node: Some(NodeId(3)), why: "node s1 was lost".to_owned() },
+            Error::NodeLost { node: Some(NodeId(3)), reason: "node s1 was lost".to_owned() },
             Error::sql("no such column"),
-            Error::Wide { row_bytes: 160_000 },
-            Error::Later { why: "full".to_owned() },
-            Error::TooMany { limit: 256 },
-            Error::Damaged { shard: ShardId(7), why: "a file is damaged".to_owned(), is_repaired: true },
-            Error::Damaged { shard: ShardId(7), why: "a file is damaged".to_owned(), is_repaired: false },
+            Error::RowTooWide { row_bytes: 160_000 },
+            Error::Unavailable { reason: "full".to_owned() },
+            Error::TooManyQueries { limit: 256 },
+            Error::Corruption { shard: ShardId(7), reason: "a file is damaged".to_owned(), is_repairing: true },
+            Error::Corruption { shard: ShardId(7), reason: "a file is damaged".to_owned(), is_repairing: false },
             Error::Killed { id: 7 },
         ] {
-            let told = Told::of(&e);
-            let text = format!("status {:?}", format!("Execution error: {}, backtrace {{", told.text()));
-            assert_eq!(Told::find(&text).as_ref(), Some(&told));
-            assert_eq!(Told::of(&told.clone().error()), told, "{e:?}");
+            let wire_error = WireError::from_error(&e);
+            let text = format!("status {:?}", format!("Execution error: {}, backtrace {{", wire_error.encode()));
+            assert_eq!(WireError::find(&text).as_ref(), Some(&wire_error));
+            assert_eq!(WireError::from_error(&wire_error.clone().into_error()), wire_error, "{e:?}");
         }
-        assert_eq!(Told::find("nothing here"), None);
+        assert_eq!(WireError::find("nothing here"), None);
     }
 }

@@ -1,99 +1,119 @@
-//! Common mistakes in a statement, in words that name the way out.
+//! Clearer messages, with a remedy, for common mistakes in a statement.
 //!
-//! DataFusion (55.2) tells these with the insides of its plan, or as internal errors. Each is known by how its message begins, where no value of
-//! a statement stands; `tests/sql/mistakes.slt` notices when that changes. All others keep DataFusion's words.
+//! DataFusion 55.2 reports these with plan internals, or as internal errors. Each is recognized by
+//! the start of its message, which contains no value from the statement; `tests/sql/mistakes.slt`
+//! detects when that changes. All other errors keep DataFusion's message.
 
-/// What DataFusion puts before an error that it quotes in another.
-const KINDS: [&str; 3] = ["Error during planning: ", "Execution error: ", "Internal error: "];
+/// Prefixes that DataFusion adds when it nests one error in another.
+const ERROR_PREFIXES: [&str; 3] = ["Error during planning: ", "Execution error: ", "Internal error: "];
 
-/// How a message begins, and what is said instead.
-const MISPLACED: [(&str, &str); 7] = [
+/// Pairs of a message prefix and the replacement message.
+const REPLACEMENTS: [(&str, &str); 7] = [
     (
         "Physical plan does not support logical expression WindowFunction",
-        "a window function belongs after SELECT, QUALIFY or ORDER BY: QUALIFY chooses rows by it, anything else takes it from a subquery",
+        "window functions are only allowed in SELECT, QUALIFY and ORDER BY: filter on one with QUALIFY, or compute it in a subquery",
     ),
     (
         "Physical plan does not support logical expression AggregateFunction",
-        "an aggregate belongs after SELECT, HAVING or ORDER BY: anything else takes it from a subquery",
+        "aggregate functions are only allowed in SELECT, HAVING and ORDER BY: compute it in a subquery",
     ),
-    ("Physical plan does not support logical expression Wildcard", "* is no value, except in count(*): name a column"),
-    ("Unsupported predicate type", "a join compares no aggregates, window functions or *: join a subquery that has the value"),
-    ("Unnest should be rewritten", "unnest belongs after SELECT or FROM: array_has(list, value) tells whether a list has a value"),
-    ("Unsupported LIMIT expression", "LIMIT takes a number that depends on no row"),
-    ("Unsupported OFFSET expression", "OFFSET takes a number that depends on no row"),
+    ("Physical plan does not support logical expression Wildcard", "* is not a value, except in count(*): name a column"),
+    (
+        "Unsupported predicate type",
+        "aggregates, window functions and * are not allowed in a join condition: join a subquery that computes the value",
+    ),
+    (
+        "Unnest should be rewritten",
+        "unnest is only allowed in SELECT and FROM: use array_has(list, value) to test whether a list contains a value",
+    ),
+    ("Unsupported LIMIT expression", "LIMIT requires a constant number"),
+    ("Unsupported OFFSET expression", "OFFSET requires a constant number"),
 ];
 
-/// Functions that DataFusion does not know without OVER.
-const OF_WINDOWS: [&str; 8] = ["row_number", "rank", "dense_rank", "percent_rank", "cume_dist", "ntile", "lag", "lead"];
+/// Window functions, which DataFusion reports as unknown when `OVER` is missing.
+const WINDOW_FUNCTIONS: [&str; 8] = ["row_number", "rank", "dense_rank", "percent_rank", "cume_dist", "ntile", "lag", "lead"];
 
-/// What to tell instead of a message of DataFusion, if it is about one of these mistakes.
-pub(super) fn plain(message: &str) -> Option<String> {
-    let line = without_kinds(message.lines().next()?);
-    let misplaced = MISPLACED.iter().find(|(begins, _)| line.starts_with(begins)).map(|(_, instead)| (*instead).to_owned());
-    misplaced.or_else(|| wrong_arguments(line)).or_else(|| not_grouped(line)).or_else(|| without_over(line)).or_else(|| no_time(line))
+/// Returns the replacement for a DataFusion `message`, if it describes one of these mistakes.
+pub(super) fn reword(message: &str) -> Option<String> {
+    let line = strip_error_prefixes(message.lines().next()?);
+    let replaced = REPLACEMENTS.iter().find(|(prefix, _)| line.starts_with(prefix)).map(|(_, replacement)| (*replacement).to_owned());
+    replaced
+        .or_else(|| argument_mismatch_hint(line))
+        .or_else(|| group_by_hint(line))
+        .or_else(|| missing_over_hint(line))
+        .or_else(|| timestamp_operand_hint(line))
 }
 
-fn without_kinds(mut message: &str) -> &str {
-    while let Some(rest) = KINDS.iter().find_map(|kind| message.strip_prefix(kind)) {
+fn strip_error_prefixes(mut message: &str) -> &str {
+    while let Some(rest) = ERROR_PREFIXES.iter().find_map(|prefix| message.strip_prefix(prefix)) {
         message = rest;
     }
     message
 }
 
-fn wrong_arguments(line: &str) -> Option<String> {
+fn argument_mismatch_hint(line: &str) -> Option<String> {
     if let Some(rest) = line.strip_prefix("Failed to coerce arguments to satisfy a call to '") {
         let (function, rest) = rest.split_once("' function: coercion from ")?;
-        let (given, _) = rest.split_once(" to the signature ")?;
-        return Some(format!("there is no {function}({given}): check the number and order of its arguments, or cast them"));
+        let (actual, _) = rest.split_once(" to the signature ")?;
+        return Some(format!("no function matches {function}({actual}): check the number and order of the arguments, or cast them"));
     }
     let (function, rest) = line.strip_prefix("Function '")?.split_once("' ")?;
-    if let Some(why) = rest.strip_prefix("user-defined coercion failed with: ") {
-        let why = without_kinds(why.split(". No function matches").next()?);
-        return Some(if why.contains(function) { why.to_owned() } else { format!("{function}: {why}") });
+    if let Some(reason) = rest.strip_prefix("user-defined coercion failed with: ") {
+        let reason = strip_error_prefixes(reason.split(". No function matches").next()?);
+        return Some(if reason.contains(function) { reason.to_owned() } else { format!("{function}: {reason}") });
     }
     let reasons = rest.strip_prefix("failed to match any signature, errors: ")?;
-    Some(match takes(reasons, "' requires ", ", but received ", &[" (DataType"]) {
-        Some((wanted, given)) => {
-            format!("{function} takes {wanted} where it is given {given}: check the order of its arguments, or cast them")
+    Some(match parse_mismatch(reasons, "' requires ", ", but received ", &[" (DataType"]) {
+        Some((expected, actual)) => {
+            format!("{function} expects {expected} but got {actual}: check the order of the arguments, or cast them")
         }
-        None => match takes(reasons, "' expects ", " arguments but received ", &[",", "."]) {
-            Some((wanted, given)) => format!("{function} takes {wanted} arguments, not {given}"),
-            None => format!("{function} does not take these arguments: check their number and order, or cast them"),
+        None => match parse_mismatch(reasons, "' expects ", " arguments but received ", &[",", "."]) {
+            Some((expected, actual)) => format!("{function} expects {expected} arguments but got {actual}"),
+            None => format!("invalid arguments for {function}: check their number and order, or cast them"),
         },
     })
 }
 
-/// Each form of a function gives a reason: `before` what it wants, `between`, what it was given, one of `ends`. This is all that they want in the
-/// place of what the first was given, and that.
-fn takes<'a>(reasons: &'a str, before: &str, between: &str, ends: &[&str]) -> Option<(String, &'a str)> {
-    let cut = |given: &'a str| &given[..ends.iter().filter_map(|end| given.find(end)).min().unwrap_or(given.len())];
-    let pairs = reasons.split(before).skip(1).filter_map(|reason| reason.split_once(between)).map(|(wanted, given)| (wanted, cut(given)));
+/// Parses DataFusion's list of signature mismatches, each of the form `before` expected `between`
+/// actual, terminated by one of `ends`.
+///
+/// Returns the first actual value, preceded by all alternatives that were expected in its place.
+fn parse_mismatch<'a>(reasons: &'a str, before: &str, between: &str, ends: &[&str]) -> Option<(String, &'a str)> {
+    let truncate = |actual: &'a str| &actual[..ends.iter().filter_map(|end| actual.find(end)).min().unwrap_or(actual.len())];
+    let pairs = reasons
+        .split(before)
+        .skip(1)
+        .filter_map(|reason| reason.split_once(between))
+        .map(|(expected, actual)| (expected, truncate(actual)));
     let (_, first) = pairs.clone().next()?;
-    let mut wanted: Vec<&str> = pairs.filter(|(_, given)| *given == first).map(|(wanted, _)| wanted).collect();
-    wanted.sort_unstable();
-    wanted.dedup();
-    Some((wanted.join(" or "), first))
+    let mut expected: Vec<&str> = pairs.filter(|(_, actual)| *actual == first).map(|(expected, _)| expected).collect();
+    expected.sort_unstable();
+    expected.dedup();
+    Some((expected.join(" or "), first))
 }
 
-fn not_grouped(line: &str) -> Option<String> {
+fn group_by_hint(line: &str) -> Option<String> {
     let (clause, rest) = line.strip_prefix("Column in ")?.split_once(" must be in GROUP BY or an aggregate function: ")?;
     let (column, _) = rest.split_once("column \"")?.1.split_once("\" must appear in")?;
     Some(format!("{column} in {clause} must be in GROUP BY or an aggregate function, such as max({column})"))
 }
 
-fn without_over(line: &str) -> Option<String> {
+fn missing_over_hint(line: &str) -> Option<String> {
     let (name, _) = line.strip_prefix("Invalid function '")?.split_once('\'')?;
-    OF_WINDOWS.contains(&name).then(|| format!("{name} needs a window, such as {name}(…) OVER (PARTITION BY device_id ORDER BY time)"))
+    WINDOW_FUNCTIONS
+        .contains(&name)
+        .then(|| format!("{name} requires an OVER clause, such as {name}(…) OVER (PARTITION BY device_id ORDER BY time)"))
 }
 
-/// A time beside a number or a text that is meant as a span, or as a time.
-fn no_time(line: &str) -> Option<String> {
-    let is_beside = |start: &str, others: &[&str]| line.starts_with(start) && others.iter().any(|other| line.contains(other));
-    if is_beside("Cannot coerce arithmetic expression Timestamp(", &["+ Int64", "- Int64", "+ Utf8", "- Utf8"]) {
-        return Some("what is added to a time or taken from it is an interval, as in now() - INTERVAL '1 hour'".to_owned());
+/// Handles a timestamp combined with a number or string that was meant as an interval or a
+/// timestamp.
+fn timestamp_operand_hint(line: &str) -> Option<String> {
+    let has_operand = |start: &str, others: &[&str]| line.starts_with(start) && others.iter().any(|other| line.contains(other));
+    if has_operand("Cannot coerce arithmetic expression Timestamp(", &["+ Int64", "- Int64", "+ Utf8", "- Utf8"]) {
+        return Some("only an interval can be added to or subtracted from a timestamp, as in now() - INTERVAL '1 hour'".to_owned());
     }
-    is_beside("Cannot infer common argument type for comparison operation Timestamp(", &["Int64", "Float64"]).then(|| {
-        "a time is not compared with a number: write '2026-01-31T12:00:00Z', or name its unit as in to_timestamp_millis(1769860800000)"
+    has_operand("Cannot infer common argument type for comparison operation Timestamp(", &["Int64", "Float64"]).then(|| {
+        "cannot compare a timestamp with a number: write '2026-01-31T12:00:00Z', or specify the unit as in to_timestamp_millis(1769860800000)"
             .to_owned()
     })
 }

@@ -1,56 +1,63 @@
-//! Which format an `Accept` header asks for: the one of the highest quality; among equals one that is named before one that a
-//! wildcard lets in, then the first named. A quality of 0 excludes. Pure.
+//! Content negotiation for the `Accept` header.
+//!
+//! The format with the highest quality wins. Ties go to an explicit media type over a wildcard, and
+//! then to the one listed first. A quality of 0 excludes a format.
 
 use super::Format;
 
-/// What is sent where a wildcard leaves the choice, first the usual.
-const ALL: [Format; 6] = [Format::Json, Format::JsonLines, Format::Csv, Format::Table, Format::Arrow, Format::Parquet];
-/// A quality of 1, in thousandths: it has three digits behind the point.
-const FULL: u16 = 1_000;
+/// Candidates for a wildcard, in order of preference.
+const FORMATS: [Format; 6] = [Format::Json, Format::JsonLines, Format::Csv, Format::Table, Format::Arrow, Format::Parquet];
+/// Quality 1.0, in thousandths. Quality values have at most three decimal places.
+const MAX_QUALITY: u16 = 1_000;
 
-/// A part of the header.
-struct Range {
+/// One media range of the header.
+struct MediaRange {
     media_type: String,
     quality: u16,
 }
 
-impl Range {
-    fn read(text: &str) -> Range {
+impl MediaRange {
+    fn parse(text: &str) -> MediaRange {
         let mut parts = text.split(';').map(str::trim);
         let media_type = parts.next().unwrap_or_default().to_ascii_lowercase();
         let quality = parts.filter_map(|part| part.split_once('=')).find(|(name, _)| name.trim().eq_ignore_ascii_case("q"));
-        let quality =
-            quality.and_then(|(_, value)| value.trim().parse::<f32>().ok()).map_or(FULL, |q| (q.clamp(0.0, 1.0) * f32::from(FULL)) as u16);
-        Range { media_type, quality }
+        let quality = quality
+            .and_then(|(_, value)| value.trim().parse::<f32>().ok())
+            .map_or(MAX_QUALITY, |q| (q.clamp(0.0, 1.0) * f32::from(MAX_QUALITY)) as u16);
+        MediaRange { media_type, quality }
     }
 
-    /// How closely it names the format, if it does.
-    fn names(&self, format: Format) -> Option<u8> {
-        if Format::accepted(&self.media_type) == Some(format) {
+    /// Returns how specifically this range matches `format` (higher is more specific), or `None` if
+    /// it does not match.
+    fn specificity(&self, format: Format) -> Option<u8> {
+        if Format::from_media_type(&self.media_type) == Some(format) {
             return Some(2);
         }
         match self.media_type.split_once('/')? {
             ("*", "*") => Some(0),
-            (kind, "*") if format.media_type().split_once('/').is_some_and(|(own, _)| own == kind) => Some(1),
+            (kind, "*") if format.media_type().split_once('/').is_some_and(|(format_kind, _)| format_kind == kind) => Some(1),
             _ => None,
         }
     }
 }
 
-/// The format that suits the header best; the usual one where it names none that there is.
-pub(crate) fn preferred(accept: &str) -> Format {
-    let ranges: Vec<Range> = accept.split(',').map(Range::read).collect();
-    // Of several parts that name a format the closest counts, and of those the first.
-    let said = |format: Format| {
-        let named = ranges.iter().enumerate().filter_map(|(at, range)| Some((range.names(format)?, at)));
-        named.min_by_key(|(closeness, at)| (std::cmp::Reverse(*closeness), *at))
+/// Returns the best format for an `Accept` header, or the default if the header names no supported
+/// format.
+pub(crate) fn negotiate_format(accept: &str) -> Format {
+    let ranges: Vec<MediaRange> = accept.split(',').map(MediaRange::parse).collect();
+    // If several ranges match a format, the most specific one applies, and of those the first.
+    let best_match = |format: Format| {
+        let matching = ranges.iter().enumerate().filter_map(|(index, range)| Some((range.specificity(format)?, index)));
+        matching.min_by_key(|(specificity, index)| (std::cmp::Reverse(*specificity), *index))
     };
-    let wanted = ALL.into_iter().filter_map(|format| said(format).map(|(closeness, at)| (format, ranges[at].quality, closeness, at)));
-    let best = wanted
+    let candidates = FORMATS
+        .into_iter()
+        .filter_map(|format| best_match(format).map(|(specificity, index)| (format, ranges[index].quality, specificity, index)));
+    let best = candidates
         .filter(|(_, quality, ..)| *quality > 0)
-        .min_by_key(|(_, quality, closeness, at)| (std::cmp::Reverse(*quality), std::cmp::Reverse(*closeness), *at));
-    let unsaid = || ALL.into_iter().find(|format| said(*format).is_none());
-    best.map(|(format, ..)| format).or_else(unsaid).unwrap_or_default()
+        .min_by_key(|(_, quality, specificity, index)| (std::cmp::Reverse(*quality), std::cmp::Reverse(*specificity), *index));
+    let first_unmentioned = || FORMATS.into_iter().find(|format| best_match(*format).is_none());
+    best.map(|(format, ..)| format).or_else(first_unmentioned).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -58,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_best_quality_wins_then_the_closest_then_the_first() {
+    fn formats_are_ranked_by_quality_then_specificity_then_order() {
         for (accept, format) in [
             ("", Format::Json),
             ("*/*", Format::Json),
@@ -82,7 +89,7 @@ mod tests {
             ("text/csv;q=nonsense", Format::Csv),
             ("text/csv;q=7, application/json", Format::Csv),
         ] {
-            assert_eq!(preferred(accept), format, "{accept}");
+            assert_eq!(negotiate_format(accept), format, "{accept}");
         }
     }
 }

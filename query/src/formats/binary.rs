@@ -1,4 +1,4 @@
-//! Arrow IPC streams and Parquet files.
+//! Encoders for Arrow IPC streams and Parquet files.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -13,25 +13,25 @@ use parquet::basic::Compression;
 use parquet::errors::ParquetError;
 use parquet::file::properties::WriterProperties;
 
-use super::{Encoder, cannot};
+use super::{Encoder, encode_error};
 use crate::Result;
-use crate::wide_rows::trimmed;
+use crate::wide_rows::compact_batch;
 
-/// Rows and bytes of one row group of an answer: what is held until it is written.
+/// Maximum rows and bytes of a row group in a result. A row group is buffered until it is written.
 const ROW_GROUP_ROWS: usize = 128 << 10;
 const ROW_GROUP_BYTES: usize = 64 << 20;
 
-/// What a writer has written and nobody has taken yet.
+/// Output buffer shared with a writer, and drained after each batch.
 #[derive(Clone, Default)]
-struct Written(Arc<Mutex<Vec<u8>>>);
+struct SharedBuffer(Arc<Mutex<Vec<u8>>>);
 
-impl Written {
+impl SharedBuffer {
     fn take(&self) -> Vec<u8> {
         std::mem::take(&mut self.0.lock())
     }
 }
 
-impl Write for Written {
+impl Write for SharedBuffer {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0.lock().extend_from_slice(bytes);
         Ok(bytes.len())
@@ -42,81 +42,84 @@ impl Write for Written {
     }
 }
 
-pub(super) struct Arrow {
-    written: Written,
-    writer: StreamWriter<Written>,
+pub(super) struct ArrowEncoder {
+    buffer: SharedBuffer,
+    writer: StreamWriter<SharedBuffer>,
 }
 
-impl Arrow {
-    pub(super) fn new(schema: &SchemaRef) -> Result<Arrow> {
-        let written = Written::default();
-        let writer = StreamWriter::try_new(written.clone(), schema).map_err(|e| cannot("Arrow", &e))?;
-        Ok(Arrow { written, writer })
+impl ArrowEncoder {
+    pub(super) fn new(schema: &SchemaRef) -> Result<ArrowEncoder> {
+        let buffer = SharedBuffer::default();
+        let writer = StreamWriter::try_new(buffer.clone(), schema).map_err(|e| encode_error("Arrow", &e))?;
+        Ok(ArrowEncoder { buffer, writer })
     }
 }
 
-impl Encoder for Arrow {
-    fn rows(&mut self, batch: &RecordBatch) -> Result<Vec<u8>> {
-        self.writer.write(&trimmed(batch.clone())).map_err(|e| cannot("Arrow", &e))?;
-        Ok(self.written.take())
+impl Encoder for ArrowEncoder {
+    fn encode_batch(&mut self, batch: &RecordBatch) -> Result<Vec<u8>> {
+        self.writer.write(&compact_batch(batch.clone())).map_err(|e| encode_error("Arrow", &e))?;
+        Ok(self.buffer.take())
     }
 
     fn finish(&mut self) -> Result<Vec<u8>> {
-        self.writer.finish().map_err(|e| cannot("Arrow", &e))?;
-        Ok(self.written.take())
+        self.writer.finish().map_err(|e| encode_error("Arrow", &e))?;
+        Ok(self.buffer.take())
     }
 }
 
-pub(super) struct Parquet {
-    written: Written,
-    writer: ArrowWriter<Written>,
-    /// The columns as the file has them.
+pub(super) struct ParquetEncoder {
+    buffer: SharedBuffer,
+    writer: ArrowWriter<SharedBuffer>,
+    /// The schema as stored in the file.
     schema: SchemaRef,
 }
 
-/// Parquet has no times in seconds: readers would take them for numbers.
-fn in_parquet(field: &FieldRef) -> FieldRef {
-    let kind = match field.data_type() {
+/// Converts second precision to milliseconds. Parquet has no unit for seconds, so readers would see
+/// plain integers.
+fn to_parquet_field(field: &FieldRef) -> FieldRef {
+    let data_type = match field.data_type() {
         DataType::Timestamp(TimeUnit::Second, zone) => DataType::Timestamp(TimeUnit::Millisecond, zone.clone()),
         DataType::Time32(TimeUnit::Second) => DataType::Time32(TimeUnit::Millisecond),
-        DataType::List(item) => DataType::List(in_parquet(item)),
-        DataType::Struct(fields) => DataType::Struct(fields.iter().map(in_parquet).collect()),
+        DataType::List(item) => DataType::List(to_parquet_field(item)),
+        DataType::Struct(fields) => DataType::Struct(fields.iter().map(to_parquet_field).collect()),
         _ => return field.clone(),
     };
-    Arc::new(field.as_ref().clone().with_data_type(kind))
+    Arc::new(field.as_ref().clone().with_data_type(data_type))
 }
 
-impl Parquet {
-    pub(super) fn new(schema: &SchemaRef) -> Result<Parquet> {
-        let written = Written::default();
-        let schema =
-            Arc::new(Schema::new_with_metadata(schema.fields().iter().map(in_parquet).collect::<Fields>(), schema.metadata().clone()));
+impl ParquetEncoder {
+    pub(super) fn new(schema: &SchemaRef) -> Result<ParquetEncoder> {
+        let buffer = SharedBuffer::default();
+        let schema = Arc::new(Schema::new_with_metadata(
+            schema.fields().iter().map(to_parquet_field).collect::<Fields>(),
+            schema.metadata().clone(),
+        ));
         let properties = WriterProperties::builder()
             .set_compression(Compression::ZSTD(Default::default()))
             .set_max_row_group_row_count(Some(ROW_GROUP_ROWS))
             .build();
-        let writer = ArrowWriter::try_new(written.clone(), schema.clone(), Some(properties)).map_err(|e| cannot("Parquet", &e))?;
-        Ok(Parquet { written, writer, schema })
+        let writer = ArrowWriter::try_new(buffer.clone(), schema.clone(), Some(properties)).map_err(|e| encode_error("Parquet", &e))?;
+        Ok(ParquetEncoder { buffer, writer, schema })
     }
 }
 
-impl Encoder for Parquet {
-    fn rows(&mut self, batch: &RecordBatch) -> Result<Vec<u8>> {
-        let exactly = CastOptions { safe: false, ..CastOptions::default() };
+impl Encoder for ParquetEncoder {
+    fn encode_batch(&mut self, batch: &RecordBatch) -> Result<Vec<u8>> {
+        let strict = CastOptions { safe: false, ..CastOptions::default() };
         let columns =
-            batch.columns().iter().zip(self.schema.fields()).map(|(column, to)| cast_with_options(column, to.data_type(), &exactly));
-        let rows = RecordBatchOptions::new().with_row_count(Some(batch.num_rows()));
+            batch.columns().iter().zip(self.schema.fields()).map(|(column, field)| cast_with_options(column, field.data_type(), &strict));
+        let options = RecordBatchOptions::new().with_row_count(Some(batch.num_rows()));
         let batch =
-            columns.collect::<Result<_, _>>().and_then(|columns| RecordBatch::try_new_with_options(self.schema.clone(), columns, &rows));
-        batch.map_err(ParquetError::from).and_then(|batch| self.writer.write(&batch)).map_err(|e| cannot("Parquet", &e))?;
+            columns.collect::<Result<_, _>>().and_then(|columns| RecordBatch::try_new_with_options(self.schema.clone(), columns, &options));
+        batch.map_err(ParquetError::from).and_then(|batch| self.writer.write(&batch)).map_err(|e| encode_error("Parquet", &e))?;
         if self.writer.memory_size() > ROW_GROUP_BYTES {
-            self.writer.flush().map_err(|e| cannot("Parquet", &e))?;
+            self.writer.flush().map_err(|e| encode_error("Parquet", &e))?;
         }
-        Ok(self.written.take())
+        Ok(self.buffer.take())
     }
 
     fn finish(&mut self) -> Result<Vec<u8>> {
-        self.writer.finish().map_err(|e| cannot("Parquet", &e))?;
-        Ok(self.written.take())
+        self.writer.finish().map_err(|e| encode_error("Parquet", &e))?;
+        Ok(self.buffer.take())
     }
 }

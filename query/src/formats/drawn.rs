@@ -1,4 +1,4 @@
-//! A table drawn with lines, for people:
+//! Encoder for a human-readable table:
 //!
 //! ```text
 //! ┌───────────┬─────────┐
@@ -8,61 +8,68 @@
 //! └───────────┴─────────┘
 //! ```
 //!
-//! Columns are as wide as the first rows need; a wider value further down pushes its line out rather than being cut,
-//! so that a table of any length can be drawn without being held.
+//! Column widths are measured on the first rows. A wider value further down overflows its column
+//! instead of being truncated, so that a table of any length can be streamed.
 
 use datafusion::arrow::array::RecordBatch;
 use datafusion::arrow::datatypes::{DataType, SchemaRef};
 use datafusion::arrow::error::ArrowError;
 use datafusion::arrow::util::display::{ArrayFormatter, FormatOptions};
 
-use super::text::{TIME_FORMAT, check_times};
-use super::{Encoder, cannot};
+use super::text::{TIME_FORMAT, ensure_times_in_range};
+use super::{Encoder, encode_error};
 use crate::Result;
 
-/// Rows that are held to find the columns' widths.
+/// Maximum number of rows buffered to measure the column widths.
 const MEASURED_ROWS: usize = 1_000;
-/// Bytes of these rows at most.
+/// Maximum size of those rows in bytes.
 const MEASURED_BYTES: usize = 4 << 20;
-/// Letters that all columns together are widened to: each line is filled up to that.
-const MAX_LINE: usize = 10_000;
+/// Maximum total width, in characters, that the columns are padded to.
+const MAX_LINE_WIDTH: usize = 10_000;
 
-pub(super) struct Table {
+pub(super) struct TableEncoder {
     names: Vec<String>,
-    right: Vec<bool>,
+    align_right: Vec<bool>,
     widths: Vec<usize>,
-    /// Rows that wait until the widths are known.
-    held: Vec<Vec<String>>,
-    held_bytes: usize,
-    begun: bool,
+    /// Rows buffered until the widths are known.
+    buffered: Vec<Vec<String>>,
+    buffered_bytes: usize,
+    header_written: bool,
 }
 
-impl Table {
-    pub(super) fn new(schema: &SchemaRef) -> Table {
-        let names: Vec<String> = schema.fields().iter().map(|f| printable(f.name().clone())).collect();
-        let right = schema.fields().iter().map(|f| f.data_type().is_numeric() && !matches!(f.data_type(), DataType::Null)).collect();
-        Table { widths: names.iter().map(|n| width(n)).collect(), names, right, held: Vec::new(), held_bytes: 0, begun: false }
+impl TableEncoder {
+    pub(super) fn new(schema: &SchemaRef) -> TableEncoder {
+        let names: Vec<String> = schema.fields().iter().map(|f| escape_control_chars(f.name().clone())).collect();
+        let align_right = schema.fields().iter().map(|f| f.data_type().is_numeric() && !matches!(f.data_type(), DataType::Null)).collect();
+        TableEncoder {
+            widths: names.iter().map(|n| width(n)).collect(),
+            names,
+            align_right,
+            buffered: Vec::new(),
+            buffered_bytes: 0,
+            header_written: false,
+        }
     }
 
-    fn begin(&mut self, out: &mut String) {
-        for line in self.held.iter().flat_map(|row| row.iter().enumerate()).flat_map(|(i, cell)| cell.lines().map(move |l| (i, l))) {
+    fn write_header(&mut self, out: &mut String) {
+        for line in self.buffered.iter().flat_map(|row| row.iter().enumerate()).flat_map(|(i, cell)| cell.lines().map(move |l| (i, l))) {
             self.widths[line.0] = self.widths[line.0].max(width(line.1));
         }
-        if self.widths.iter().sum::<usize>() > MAX_LINE {
-            let most = MAX_LINE / self.widths.len();
-            self.widths.iter_mut().for_each(|width| *width = most.min(*width));
+        if self.widths.iter().sum::<usize>() > MAX_LINE_WIDTH {
+            let max_width = MAX_LINE_WIDTH / self.widths.len();
+            self.widths.iter_mut().for_each(|width| *width = max_width.min(*width));
         }
-        self.begun = true;
-        self.rule(out, ['┌', '┬', '┐']);
+        self.header_written = true;
+        self.write_border(out, ['┌', '┬', '┐']);
         let names = self.names.clone();
-        self.line(out, &names);
-        self.rule(out, ['├', '┼', '┤']);
-        for row in std::mem::take(&mut self.held) {
-            self.line(out, &row);
+        self.write_row(out, &names);
+        self.write_border(out, ['├', '┼', '┤']);
+        for row in std::mem::take(&mut self.buffered) {
+            self.write_row(out, &row);
         }
     }
 
-    fn rule(&self, out: &mut String, [left, middle, right]: [char; 3]) {
+    fn write_border(&self, out: &mut String, [left, middle, right]: [char; 3]) {
         out.push(left);
         for (i, width) in self.widths.iter().enumerate() {
             if i > 0 {
@@ -74,16 +81,16 @@ impl Table {
         out.push('\n');
     }
 
-    /// One row; a value with line breaks takes several lines.
-    fn line(&self, out: &mut String, row: &[String]) {
+    /// Writes one row. A value with line breaks takes several lines.
+    fn write_row(&self, out: &mut String, row: &[String]) {
         let height = row.iter().map(|cell| cell.lines().count()).max().unwrap_or(1).max(1);
         let mut cells: Vec<_> = row.iter().map(|cell| cell.lines()).collect();
         for _ in 0..height {
             out.push('│');
-            for ((lines, width_wanted), right) in cells.iter_mut().zip(&self.widths).zip(&self.right) {
+            for ((lines, column_width), align_right) in cells.iter_mut().zip(&self.widths).zip(&self.align_right) {
                 let text = lines.next().unwrap_or("");
-                let gap = width_wanted.saturating_sub(width(text));
-                let (before, after) = if *right { (gap, 0) } else { (0, gap) };
+                let padding = column_width.saturating_sub(width(text));
+                let (before, after) = if *align_right { (padding, 0) } else { (0, padding) };
                 out.push(' ');
                 out.extend(std::iter::repeat_n(' ', before));
                 out.push_str(text);
@@ -95,39 +102,39 @@ impl Table {
     }
 }
 
-/// Text without anything that a terminal would obey, but for its line breaks.
-fn printable(text: String) -> String {
-    let obeyed = |c: char| c.is_control() && c != '\n';
-    if !text.contains(obeyed) {
+/// Escapes all control characters except newlines, so that a terminal does not interpret them.
+fn escape_control_chars(text: String) -> String {
+    let needs_escape = |c: char| c.is_control() && c != '\n';
+    if !text.contains(needs_escape) {
         return text;
     }
-    text.chars().flat_map(|c| if obeyed(c) { c.escape_default().collect::<Vec<_>>() } else { vec![c] }).collect()
+    text.chars().flat_map(|c| if needs_escape(c) { c.escape_default().collect::<Vec<_>>() } else { vec![c] }).collect()
 }
 
 fn width(text: &str) -> usize {
     text.chars().count()
 }
 
-impl Encoder for Table {
-    fn rows(&mut self, batch: &RecordBatch) -> Result<Vec<u8>> {
-        check_times(batch)?;
+impl Encoder for TableEncoder {
+    fn encode_batch(&mut self, batch: &RecordBatch) -> Result<Vec<u8>> {
+        ensure_times_in_range(batch)?;
         let options = FormatOptions::default().with_timestamp_format(Some(TIME_FORMAT));
         let columns: Vec<ArrayFormatter<'_>> = batch
             .columns()
             .iter()
             .map(|c| ArrayFormatter::try_new(c, &options))
             .collect::<Result<_, ArrowError>>()
-            .map_err(|e| cannot("a table", &e))?;
+            .map_err(|e| encode_error("a table", &e))?;
         let mut out = String::new();
         for i in 0..batch.num_rows() {
-            let row: Vec<String> = columns.iter().map(|c| printable(c.value(i).to_string())).collect();
-            if self.begun {
-                self.line(&mut out, &row);
+            let row: Vec<String> = columns.iter().map(|c| escape_control_chars(c.value(i).to_string())).collect();
+            if self.header_written {
+                self.write_row(&mut out, &row);
             } else {
-                self.held_bytes += row.iter().map(String::len).sum::<usize>();
-                self.held.push(row);
-                if self.held.len() == MEASURED_ROWS || self.held_bytes > MEASURED_BYTES {
-                    self.begin(&mut out);
+                self.buffered_bytes += row.iter().map(String::len).sum::<usize>();
+                self.buffered.push(row);
+                if self.buffered.len() == MEASURED_ROWS || self.buffered_bytes > MEASURED_BYTES {
+                    self.write_header(&mut out);
                 }
             }
         }
@@ -136,10 +143,10 @@ impl Encoder for Table {
 
     fn finish(&mut self) -> Result<Vec<u8>> {
         let mut out = String::new();
-        if !self.begun {
-            self.begin(&mut out);
+        if !self.header_written {
+            self.write_header(&mut out);
         }
-        self.rule(&mut out, ['└', '┴', '┘']);
+        self.write_border(&mut out, ['└', '┴', '┘']);
         Ok(out.into_bytes())
     }
 }

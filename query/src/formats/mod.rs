@@ -1,7 +1,8 @@
-//! Rows to bytes: JSON, JSON lines, CSV, Arrow, Parquet, a drawn table.
+//! Result encoders: JSON, JSON Lines, CSV, Arrow, Parquet and a human-readable table.
 //!
-//! An encoder gives its bytes piece by piece, so that a large answer is never held whole; what it gives is complete
-//! only after `finish`. Times are RFC 3339 with `Z`; 64-bit integers keep all their digits.
+//! Encoders work incrementally, so a large result is never held in memory. The output is complete
+//! only after `finish`. Timestamps are RFC 3339 with `Z`, and 64-bit integers keep all their
+//! digits.
 
 mod accept;
 mod binary;
@@ -13,32 +14,32 @@ use std::collections::HashSet;
 use datafusion::arrow::array::RecordBatch;
 use datafusion::arrow::datatypes::{DataType, SchemaRef};
 
-pub(crate) use self::accept::preferred;
+pub(crate) use self::accept::negotiate_format;
 use crate::Result;
 use crate::error::Error;
-use crate::functions::casts::MAX_DEPTH;
+use crate::functions::casts::MAX_TYPE_DEPTH;
 
-/// How an answer is written.
+/// Output format of a query result.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Format {
     /// An array of row objects.
     #[default]
     Json,
-    /// A row object per line.
+    /// One row object per line.
     JsonLines,
-    /// Comma separated values with a header.
+    /// Comma-separated values with a header row.
     Csv,
     /// A Parquet file.
     Parquet,
     /// An Arrow IPC stream.
     Arrow,
-    /// A table drawn with lines, for people.
+    /// A human-readable table with borders.
     Table,
 }
 
 impl Format {
-    /// The format of this name, as in `?format=`.
-    pub fn named(name: &str) -> Option<Format> {
+    /// Parses a format name, as used in `?format=`.
+    pub fn from_name(name: &str) -> Option<Format> {
         Some(match name {
             "json" => Format::Json,
             "jsonl" | "ndjson" | "json_lines" => Format::JsonLines,
@@ -50,8 +51,8 @@ impl Format {
         })
     }
 
-    /// The format of this media type, as in `Accept`.
-    pub fn accepted(media_type: &str) -> Option<Format> {
+    /// Returns the format for a media type, as used in `Accept`.
+    pub fn from_media_type(media_type: &str) -> Option<Format> {
         Some(match media_type {
             "application/json" => Format::Json,
             "application/jsonl" | "application/x-ndjson" | "application/ndjson" => Format::JsonLines,
@@ -63,7 +64,7 @@ impl Format {
         })
     }
 
-    /// Its media type.
+    /// Returns the format's media type.
     pub fn media_type(self) -> &'static str {
         match self {
             Format::Json => "application/json",
@@ -75,70 +76,74 @@ impl Format {
         }
     }
 
-    /// All of these rows at once.
+    /// Encodes all `batches` into one buffer.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the schema or a value cannot be represented in this format.
     pub fn write(self, schema: &SchemaRef, batches: &[RecordBatch]) -> Result<Vec<u8>> {
         let mut encoder = self.encoder(schema)?;
         let mut bytes = Vec::new();
         for batch in batches {
-            bytes.extend(encoder.rows(batch)?);
+            bytes.extend(encoder.encode_batch(batch)?);
         }
         bytes.extend(encoder.finish()?);
         Ok(bytes)
     }
 
-    /// An encoder of rows with these columns.
+    /// Creates an encoder for `schema`.
     ///
-    /// Objects and Parquet files find a column by its name: two of one name would be one for whoever reads them. The other
-    /// formats go by position.
+    /// JSON and Parquet identify columns by name, so duplicate names are rejected: a reader would
+    /// lose one of the columns. The other formats are positional.
     pub(crate) fn encoder(self, schema: &SchemaRef) -> Result<Box<dyn Encoder>> {
-        if let (Format::Json | Format::JsonLines | Format::Parquet, Some(name)) = (self, twice(schema)) {
+        if let (Format::Json | Format::JsonLines | Format::Parquet, Some(name)) = (self, duplicate_column_name(schema)) {
             return Err(Error::sql(format!(
-                "the answer has two columns called '{name}': name the columns, and give one of them another name with AS"
+                "the result has two columns called '{name}': list the columns explicitly and rename one of them with AS"
             )));
         }
-        // Encoders call themselves for each level, on whatever thread sends the answer.
-        if let Some(deep) = schema.fields().iter().find(|field| is_deeper(field.data_type(), MAX_DEPTH)) {
-            return Err(Error::sql(format!("column '{}' is nested too deeply, the limit is {MAX_DEPTH}", deep.name())));
+        // Encoders recurse once per level, on whichever thread sends the response.
+        if let Some(too_deep) = schema.fields().iter().find(|field| exceeds_depth(field.data_type(), MAX_TYPE_DEPTH)) {
+            return Err(Error::sql(format!("column '{}' is nested too deeply, the limit is {MAX_TYPE_DEPTH}", too_deep.name())));
         }
         Ok(match self {
-            Format::Json => Box::new(text::Json::array()),
-            Format::JsonLines => Box::new(text::Json::lines()),
-            Format::Csv => Box::new(text::Csv::new(schema)),
-            Format::Parquet => Box::new(binary::Parquet::new(schema)?),
-            Format::Arrow => Box::new(binary::Arrow::new(schema)?),
-            Format::Table => Box::new(drawn::Table::new(schema)),
+            Format::Json => Box::new(text::JsonEncoder::array()),
+            Format::JsonLines => Box::new(text::JsonEncoder::lines()),
+            Format::Csv => Box::new(text::CsvEncoder::new(schema)),
+            Format::Parquet => Box::new(binary::ParquetEncoder::new(schema)?),
+            Format::Arrow => Box::new(binary::ArrowEncoder::new(schema)?),
+            Format::Table => Box::new(drawn::TableEncoder::new(schema)),
         })
     }
 }
 
-/// Whether a type has more levels of lists and structs than these.
-fn is_deeper(kind: &DataType, levels: usize) -> bool {
-    let inner = match kind {
+/// Returns whether `data_type` has more than `levels` levels of lists and structs.
+fn exceeds_depth(data_type: &DataType, levels: usize) -> bool {
+    let inner = match data_type {
         DataType::List(field) | DataType::LargeList(field) | DataType::FixedSizeList(field, _) | DataType::Map(field, _) => {
             std::slice::from_ref(field)
         }
         DataType::Struct(fields) => fields,
         _ => return false,
     };
-    levels == 0 || inner.iter().any(|field| is_deeper(field.data_type(), levels - 1))
+    levels == 0 || inner.iter().any(|field| exceeds_depth(field.data_type(), levels - 1))
 }
 
-/// A name that two columns have.
-fn twice(schema: &SchemaRef) -> Option<&str> {
+/// Returns a column name that occurs more than once.
+fn duplicate_column_name(schema: &SchemaRef) -> Option<&str> {
     let mut seen = HashSet::new();
     schema.fields().iter().map(|field| field.name().as_str()).find(|name| !seen.insert(*name))
 }
 
-/// Turns batches into bytes.
+/// Incrementally encodes record batches.
 pub(crate) trait Encoder: Send {
-    /// The bytes of these rows that can be sent already.
-    fn rows(&mut self, batch: &RecordBatch) -> Result<Vec<u8>>;
-    /// The last bytes: only with them the answer is whole.
+    /// Encodes a batch and returns the bytes that are ready to send.
+    fn encode_batch(&mut self, batch: &RecordBatch) -> Result<Vec<u8>>;
+    /// Returns the final bytes, without which the output is incomplete.
     fn finish(&mut self) -> Result<Vec<u8>>;
 }
 
-fn cannot(format: &str, e: &dyn std::fmt::Display) -> Error {
-    Error::sql(format!("the answer cannot be written as {format}: {e}; choose another format or cast the column"))
+fn encode_error(format: &str, e: &dyn std::fmt::Display) -> Error {
+    Error::sql(format!("cannot encode the result as {format}: {e}; choose another format or cast the column"))
 }
 
 #[cfg(test)]

@@ -30,7 +30,7 @@ fn encoded(format: Format, batches: &[RecordBatch]) -> Vec<u8> {
     let mut encoder = format.encoder(&batch().schema()).unwrap();
     let mut bytes = Vec::new();
     for batch in batches {
-        bytes.extend(encoder.rows(batch).unwrap());
+        bytes.extend(encoder.encode_batch(batch).unwrap());
     }
     bytes.extend(encoder.finish().unwrap());
     bytes
@@ -47,7 +47,7 @@ const ROWS: [&str; 3] = [
 ];
 
 #[test]
-fn json_is_one_array_however_many_batches() {
+fn json_is_one_array_across_batches() {
     assert_eq!(text(Format::Json, &[]), "[]");
     assert_eq!(text(Format::Json, &[batch()]), format!("[{}]", ROWS.join(",")));
     let halves = [batch().slice(0, 1), batch().slice(1, 0), batch().slice(1, 2)];
@@ -55,7 +55,7 @@ fn json_is_one_array_however_many_batches() {
 }
 
 #[test]
-fn json_lines_are_a_row_each() {
+fn json_lines_has_one_row_per_line() {
     assert_eq!(text(Format::JsonLines, &[]), "");
     let halves = [batch().slice(0, 1), batch().slice(1, 2)];
     assert_eq!(text(Format::JsonLines, &halves), ROWS.map(|r| format!("{r}\n")).concat());
@@ -77,24 +77,24 @@ fn csv_writes_lists_as_text() {
     let list = ListArray::from_iter_primitive::<Int64Type, _, _>([Some(vec![Some(1), Some(2)]), None]);
     let batch = RecordBatch::try_from_iter([("l", Arc::new(list) as _)]).unwrap();
     let mut encoder = Format::Csv.encoder(&batch.schema()).unwrap();
-    assert_eq!(String::from_utf8(encoder.rows(&batch).unwrap()).unwrap(), "l\n\"[1, 2]\"\n\n");
+    assert_eq!(String::from_utf8(encoder.encode_batch(&batch).unwrap()).unwrap(), "l\n\"[1, 2]\"\n\n");
 }
 
 #[test]
-fn csv_tells_the_texts_of_a_list_apart() {
-    let texts = Arc::new(StringViewArray::from(vec![Some("a, b"), Some(""), None, Some("null"), Some("हिंदी"), Some("\"")]));
-    let batch = RecordBatch::try_from_iter([("l", Arc::new(SingleRowListArrayBuilder::new(texts).build_list_array()) as _)]).unwrap();
+fn csv_quotes_strings_in_lists() {
+    let strings = Arc::new(StringViewArray::from(vec![Some("a, b"), Some(""), None, Some("null"), Some("हिंदी"), Some("\"")]));
+    let batch = RecordBatch::try_from_iter([("l", Arc::new(SingleRowListArrayBuilder::new(strings).build_list_array()) as _)]).unwrap();
     let csv = String::from_utf8(Format::Csv.write(&batch.schema(), &[batch]).unwrap()).unwrap();
     assert_eq!(csv.lines().nth(1).unwrap().replace("\"\"", "\""), r#""["a, b", "", null, "null", "हिंदी", "\""]""#);
 }
 
 #[test]
-fn csv_tells_an_empty_text_from_none() {
-    let texts = || Arc::new(StringViewArray::from(vec![Some(""), None, Some("a b"), Some("\""), Some("x\ry")])) as ArrayRef;
-    let nothing = Arc::new(NullArray::new(5)) as ArrayRef;
+fn csv_distinguishes_empty_string_from_null() {
+    let strings = || Arc::new(StringViewArray::from(vec![Some(""), None, Some("a b"), Some("\""), Some("x\ry")])) as ArrayRef;
+    let nulls = Arc::new(NullArray::new(5)) as ArrayRef;
     for (columns, expected) in [
-        (vec![("s", texts())], "s\n\"\"\n\na b\n\"\"\"\"\n\"x\ry\"\n"),
-        (vec![("s", texts()), ("", nothing)], "s,\"\"\n\"\",\n,\na b,\n\"\"\"\",\n\"x\ry\",\n"),
+        (vec![("s", strings())], "s\n\"\"\n\na b\n\"\"\"\"\n\"x\ry\"\n"),
+        (vec![("s", strings()), ("", nulls)], "s,\"\"\n\"\",\n,\na b,\n\"\"\"\",\n\"x\ry\",\n"),
     ] {
         let batch = RecordBatch::try_from_iter_with_nullable(columns.into_iter().map(|(name, column)| (name, column, true))).unwrap();
         assert_eq!(String::from_utf8(Format::Csv.write(&batch.schema(), &[batch]).unwrap()).unwrap(), expected);
@@ -102,7 +102,7 @@ fn csv_tells_an_empty_text_from_none() {
 }
 
 #[test]
-fn arrow_and_parquet_give_the_rows_back() {
+fn arrow_and_parquet_round_trip() {
     let halves = [batch().slice(0, 1), batch().slice(1, 2)];
     let stream = StreamReader::try_new(Cursor::new(encoded(Format::Arrow, &halves)), None).unwrap();
     let read: Vec<RecordBatch> = stream.map(|b| b.unwrap()).collect();
@@ -114,27 +114,33 @@ fn arrow_and_parquet_give_the_rows_back() {
 }
 
 #[test]
-fn times_in_seconds_are_times_for_any_reader_of_parquet() {
+fn second_timestamps_stay_timestamps_in_parquet() {
     let times: ArrayRef = Arc::new(TimestampSecondArray::from(vec![1_700_000_000]));
-    let listed = SingleRowListArrayBuilder::new(times.clone()).build_list_array();
-    let batch = RecordBatch::try_from_iter([("time", times), ("times", Arc::new(listed) as _)]).unwrap();
+    let list = SingleRowListArrayBuilder::new(times.clone()).build_list_array();
+    let batch = RecordBatch::try_from_iter([("time", times), ("times", Arc::new(list) as _)]).unwrap();
     let file = Bytes::from(Format::Parquet.write(&batch.schema(), &[batch]).unwrap());
-    let as_others = ArrowReaderOptions::new().with_skip_arrow_metadata(true);
-    let read = ParquetRecordBatchReaderBuilder::try_new_with_options(file, as_others).unwrap().build().unwrap().next().unwrap().unwrap();
+    let without_arrow_metadata = ArrowReaderOptions::new().with_skip_arrow_metadata(true);
+    let read = ParquetRecordBatchReaderBuilder::try_new_with_options(file, without_arrow_metadata)
+        .unwrap()
+        .build()
+        .unwrap()
+        .next()
+        .unwrap()
+        .unwrap();
     let json = String::from_utf8(Format::Json.write(&read.schema(), &[read]).unwrap()).unwrap();
     assert_eq!(json, r#"[{"time":"2023-11-14T22:13:20Z","times":["2023-11-14T22:13:20Z"]}]"#);
 }
 
 #[test]
-fn a_table_is_drawn_with_numbers_to_the_right() {
+fn table_aligns_numbers_right() {
     let batch = RecordBatch::try_from_iter([
         ("device_id", Arc::new(StringViewArray::from(vec!["pump-17", "p"])) as _),
         ("celsius", Arc::new(Float64Array::from(vec![71.5, -3.25])) as _),
     ])
     .unwrap();
     let mut encoder = Format::Table.encoder(&batch.schema()).unwrap();
-    let mut drawn = encoder.rows(&batch).unwrap();
-    drawn.extend(encoder.finish().unwrap());
+    let mut table = encoder.encode_batch(&batch).unwrap();
+    table.extend(encoder.finish().unwrap());
     let expected = "\
 ┌───────────┬─────────┐
 │ device_id │ celsius │
@@ -143,31 +149,31 @@ fn a_table_is_drawn_with_numbers_to_the_right() {
 │ p         │   -3.25 │
 └───────────┴─────────┘
 ";
-    assert_eq!(String::from_utf8(drawn).unwrap(), expected);
+    assert_eq!(String::from_utf8(table).unwrap(), expected);
 }
 
 #[test]
-fn a_drawn_table_gives_a_terminal_nothing_to_obey() {
-    let texts: ArrayRef = Arc::new(StringViewArray::from(vec!["a\u{1b}[2Jb\rc\nd"]));
-    let batch = RecordBatch::try_from_iter([("na\u{7}me", texts)]).unwrap();
-    let drawn = String::from_utf8(Format::Table.write(&batch.schema(), &[batch]).unwrap()).unwrap();
-    assert!(drawn.chars().all(|c| c == '\n' || !c.is_control()), "{drawn:?}");
-    assert!(drawn.contains("│ a\\u{1b}[2Jb\\rc │\n│ d"), "{drawn}");
+fn table_escapes_control_characters() {
+    let strings: ArrayRef = Arc::new(StringViewArray::from(vec!["a\u{1b}[2Jb\rc\nd"]));
+    let batch = RecordBatch::try_from_iter([("na\u{7}me", strings)]).unwrap();
+    let table = String::from_utf8(Format::Table.write(&batch.schema(), &[batch]).unwrap()).unwrap();
+    assert!(table.chars().all(|c| c == '\n' || !c.is_control()), "{table:?}");
+    assert!(table.contains("│ a\\u{1b}[2Jb\\rc │\n│ d"), "{table}");
 }
 
 #[test]
-fn one_long_text_does_not_widen_every_line_of_a_table() {
+fn long_string_does_not_widen_every_table_line() {
     let long = "x".repeat(1 << 20);
-    let texts: Vec<&str> = std::iter::once(long.as_str()).chain(std::iter::repeat_n("y", 999)).collect();
-    let batch = RecordBatch::try_from_iter([("note", Arc::new(StringViewArray::from(texts)) as ArrayRef)]).unwrap();
-    let drawn = Format::Table.write(&batch.schema(), &[batch]).unwrap();
-    assert!(drawn.len() < 20 << 20, "{} bytes", drawn.len());
+    let strings: Vec<&str> = std::iter::once(long.as_str()).chain(std::iter::repeat_n("y", 999)).collect();
+    let batch = RecordBatch::try_from_iter([("note", Arc::new(StringViewArray::from(strings)) as ArrayRef)]).unwrap();
+    let table = Format::Table.write(&batch.schema(), &[batch]).unwrap();
+    assert!(table.len() < 20 << 20, "{} bytes", table.len());
 }
 
 #[test]
-fn times_of_any_zone_are_written_in_utc() {
-    let instant = 1_700_000_000_000_000_001;
-    let berlin = || TimestampNanosecondArray::from(vec![instant]).with_timezone("Europe/Berlin");
+fn zoned_timestamps_are_written_in_utc() {
+    let timestamp = 1_700_000_000_000_000_001;
+    let berlin = || TimestampNanosecondArray::from(vec![timestamp]).with_timezone("Europe/Berlin");
     let inside = StructArray::from(vec![(Arc::new(Field::new("at", berlin().data_type().clone(), false)), Arc::new(berlin()) as ArrayRef)]);
     let batch = RecordBatch::try_from_iter([("time", Arc::new(berlin()) as ArrayRef), ("inside", Arc::new(inside) as _)]).unwrap();
     let text = |format: Format| String::from_utf8(format.write(&batch.schema(), std::slice::from_ref(&batch)).unwrap()).unwrap();
@@ -178,14 +184,14 @@ fn times_of_any_zone_are_written_in_utc() {
 }
 
 #[test]
-fn a_name_of_two_columns_is_refused_where_a_reader_would_lose_one() {
+fn duplicate_column_names_are_rejected_by_name_based_formats() {
     let fields = ["a", "b", "a"].map(|name| Field::new(name, DataType::Int64, true));
     let schema = Arc::new(Schema::new(fields.to_vec()));
     let columns = (0..3).map(|i| Arc::new(Int64Array::from(vec![i])) as ArrayRef).collect();
     let batch = RecordBatch::try_new(schema.clone(), columns).unwrap();
     for format in [Format::Json, Format::JsonLines, Format::Parquet] {
         let error = format.write(&schema, std::slice::from_ref(&batch)).unwrap_err();
-        assert_eq!(error.kind(), model::ErrorKind::YourRequest);
+        assert_eq!(error.kind(), model::ErrorKind::InvalidRequest);
         assert!(error.to_string().contains("two columns called 'a'") && error.to_string().contains("AS"), "{format:?}: {error}");
     }
     assert_eq!(Format::Csv.write(&schema, std::slice::from_ref(&batch)).unwrap(), b"a,b,a\n0,1,2\n");
@@ -195,26 +201,27 @@ fn a_name_of_two_columns_is_refused_where_a_reader_would_lose_one() {
 }
 
 #[test]
-fn a_time_that_no_calendar_reaches_is_an_error_and_no_value() {
-    let far: ArrayRef = Arc::new(TimestampMillisecondArray::from(vec![None, Some(0), Some(99_999_999_999_999_999)]));
-    let within = Arc::new(StructArray::from(vec![(Arc::new(Field::new("t", far.data_type().clone(), true)), far.clone())]));
-    for column in [far, within as ArrayRef, Arc::new(Date32Array::from(vec![0, 0, 99_999_999]))] {
+fn out_of_range_timestamp_is_an_error() {
+    let out_of_range: ArrayRef = Arc::new(TimestampMillisecondArray::from(vec![None, Some(0), Some(99_999_999_999_999_999)]));
+    let nested =
+        Arc::new(StructArray::from(vec![(Arc::new(Field::new("t", out_of_range.data_type().clone(), true)), out_of_range.clone())]));
+    for column in [out_of_range, nested as ArrayRef, Arc::new(Date32Array::from(vec![0, 0, 99_999_999]))] {
         let batch = RecordBatch::try_from_iter([("a", column)]).unwrap();
         for format in [Format::Json, Format::JsonLines, Format::Csv, Format::Table] {
             let e = format.write(&batch.schema(), std::slice::from_ref(&batch)).unwrap_err();
             assert!(e.to_string().contains("no calendar reaches"), "{format:?}: {e}");
-            let near = batch.slice(0, 2);
-            assert!(format.write(&near.schema(), &[near]).is_ok(), "{format:?}");
+            let in_range = batch.slice(0, 2);
+            assert!(format.write(&in_range.schema(), &[in_range]).is_ok(), "{format:?}");
         }
     }
 }
 
 #[test]
-fn no_format_takes_a_type_that_is_nested_without_end() {
+fn all_formats_reject_deeply_nested_types() {
     let nested = |levels| (0..levels).fold(DataType::Int64, |kind, _| DataType::new_list(kind, true));
     let schema = |levels| Arc::new(Schema::new(vec![Field::new("x", nested(levels), true)]));
     for format in [Format::Json, Format::Csv, Format::Parquet, Format::Arrow, Format::Table] {
-        assert!(format.encoder(&schema(MAX_DEPTH)).is_ok());
-        assert!(format.encoder(&schema(MAX_DEPTH + 1)).is_err_and(|error| error.to_string().contains("'x' is nested too deeply")));
+        assert!(format.encoder(&schema(MAX_TYPE_DEPTH)).is_ok());
+        assert!(format.encoder(&schema(MAX_TYPE_DEPTH + 1)).is_err_and(|error| error.to_string().contains("'x' is nested too deeply")));
     }
 }

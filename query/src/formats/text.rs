@@ -1,8 +1,9 @@
-//! JSON and CSV.
+//! JSON and CSV encoders.
 //!
-//! A JSON row has every column; a missing value is `null`. CSV is PostgreSQL's: a missing value is nothing at all, an empty
-//! text is `""`, so that the two differ; a row of one missing value is thus an empty line. Values that CSV has no form for
-//! (lists, structs) are text, with their own texts as in JSON and `null` for what they lack. Times of any zone are written as the same instants in UTC.
+//! A JSON row contains every column, with `null` for a missing value. CSV follows PostgreSQL: NULL
+//! is an empty field and an empty string is `""`, so a row with a single NULL is an empty line.
+//! Values that CSV cannot represent (lists, structs) are written as text, with nested strings
+//! quoted as in JSON and nested NULLs as `null`. Timestamps of any time zone are converted to UTC.
 
 use std::fmt;
 use std::sync::Arc;
@@ -14,25 +15,25 @@ use datafusion::arrow::error::ArrowError;
 use datafusion::arrow::json::writer::{JsonArray, LineDelimited, WriterBuilder};
 use datafusion::arrow::util::display::{ArrayFormatter, ArrayFormatterFactory, DisplayIndex, FormatOptions, FormatResult};
 
-use super::{Encoder, cannot};
+use super::{Encoder, encode_error};
 use crate::Result;
 use crate::error::Error;
 
-/// RFC 3339 of a time in UTC.
+/// RFC 3339 format for a UTC timestamp.
 pub(super) const TIME_FORMAT: &str = "%Y-%m-%dT%H:%M:%S%.fZ";
 
-pub(super) struct Json {
-    lines: bool,
-    begun: bool,
+pub(super) struct JsonEncoder {
+    line_delimited: bool,
+    started: bool,
 }
 
-impl Json {
-    pub(super) fn array() -> Json {
-        Json { lines: false, begun: false }
+impl JsonEncoder {
+    pub(super) fn array() -> JsonEncoder {
+        JsonEncoder { line_delimited: false, started: false }
     }
 
-    pub(super) fn lines() -> Json {
-        Json { lines: true, begun: false }
+    pub(super) fn lines() -> JsonEncoder {
+        JsonEncoder { line_delimited: true, started: false }
     }
 
     fn builder() -> WriterBuilder {
@@ -41,34 +42,35 @@ impl Json {
     }
 }
 
-impl Encoder for Json {
-    fn rows(&mut self, batch: &RecordBatch) -> Result<Vec<u8>> {
+impl Encoder for JsonEncoder {
+    fn encode_batch(&mut self, batch: &RecordBatch) -> Result<Vec<u8>> {
         let mut bytes = Vec::with_capacity(batch.num_rows() * batch.num_columns() * 16);
         if batch.num_rows() == 0 {
             return Ok(bytes);
         }
-        let batch = &in_utc(batch, "JSON")?;
-        check_times(batch)?;
-        if self.lines {
-            let mut writer = Json::builder().build::<_, LineDelimited>(&mut bytes);
-            writer.write(batch).map_err(|e| cannot("JSON", &e))?;
-            writer.finish().map_err(|e| cannot("JSON", &e))?;
+        let batch = &to_utc(batch, "JSON")?;
+        ensure_times_in_range(batch)?;
+        if self.line_delimited {
+            let mut writer = JsonEncoder::builder().build::<_, LineDelimited>(&mut bytes);
+            writer.write(batch).map_err(|e| encode_error("JSON", &e))?;
+            writer.finish().map_err(|e| encode_error("JSON", &e))?;
             return Ok(bytes);
         }
-        // The library's array ends with its batch: its brackets are cut off and ours go around all batches.
-        let mut writer = Json::builder().build::<_, JsonArray>(&mut bytes);
-        writer.write(batch).map_err(|e| cannot("JSON", &e))?;
-        writer.finish().map_err(|e| cannot("JSON", &e))?;
+        // Arrow's writer closes its array after each batch. Strip its brackets and write one pair
+        // around all batches.
+        let mut writer = JsonEncoder::builder().build::<_, JsonArray>(&mut bytes);
+        writer.write(batch).map_err(|e| encode_error("JSON", &e))?;
+        writer.finish().map_err(|e| encode_error("JSON", &e))?;
         drop(writer);
         assert!(bytes.first() == Some(&b'[') && bytes.last() == Some(&b']'), "a JSON array has brackets");
         bytes.pop();
-        bytes[0] = if self.begun { b',' } else { b'[' };
-        self.begun = true;
+        bytes[0] = if self.started { b',' } else { b'[' };
+        self.started = true;
         Ok(bytes)
     }
 
     fn finish(&mut self) -> Result<Vec<u8>> {
-        Ok(match (self.lines, self.begun) {
+        Ok(match (self.line_delimited, self.started) {
             (true, _) => Vec::new(),
             (false, true) => b"]".to_vec(),
             (false, false) => b"[]".to_vec(),
@@ -76,40 +78,40 @@ impl Encoder for Json {
     }
 }
 
-pub(super) struct Csv {
-    /// Not written yet: the header is sent even where there is no row.
+pub(super) struct CsvEncoder {
+    /// The header, until it is written. It is sent even if there are no rows.
     header: Option<Vec<u8>>,
-    /// A cell on its way, to be looked at before it is written.
+    /// Scratch buffer for a cell, which is checked for quoting before it is written.
     cell: String,
 }
 
-impl Csv {
-    pub(super) fn new(schema: &SchemaRef) -> Csv {
+impl CsvEncoder {
+    pub(super) fn new(schema: &SchemaRef) -> CsvEncoder {
         let mut header = Vec::new();
         for (i, field) in schema.fields().iter().enumerate() {
             if i > 0 {
                 header.push(b',');
             }
-            put_quoted(&mut header, field.name());
+            write_csv_field(&mut header, field.name());
         }
         if !header.is_empty() {
             header.push(b'\n');
         }
-        Csv { header: Some(header), cell: String::new() }
+        CsvEncoder { header: Some(header), cell: String::new() }
     }
 }
 
-impl Encoder for Csv {
-    fn rows(&mut self, batch: &RecordBatch) -> Result<Vec<u8>> {
+impl Encoder for CsvEncoder {
+    fn encode_batch(&mut self, batch: &RecordBatch) -> Result<Vec<u8>> {
         let mut bytes = self.header.take().unwrap_or_default();
-        let batch = &in_utc(batch, "CSV")?;
-        check_times(batch)?;
+        let batch = &to_utc(batch, "CSV")?;
+        ensure_times_in_range(batch)?;
         let options = FormatOptions::default().with_timestamp_format(Some(TIME_FORMAT)).with_timestamp_tz_format(Some(TIME_FORMAT));
-        let nested = options.clone().with_formatter_factory(Some(&JsonTexts)).with_null("null");
+        let nested = options.clone().with_formatter_factory(Some(&JsonStringFormatterFactory)).with_null("null");
         let mut columns = Vec::with_capacity(batch.num_columns());
         for column in batch.columns() {
             let options = if column.data_type().is_nested() { &nested } else { &options };
-            columns.push((column.logical_nulls(), ArrayFormatter::try_new(column, options).map_err(|e| cannot("CSV", &e))?));
+            columns.push((column.logical_nulls(), ArrayFormatter::try_new(column, options).map_err(|e| encode_error("CSV", &e))?));
         }
         for row in 0..batch.num_rows() {
             for (i, (nulls, values)) in columns.iter().enumerate() {
@@ -120,8 +122,8 @@ impl Encoder for Csv {
                     continue;
                 }
                 self.cell.clear();
-                values.value(row).write(&mut self.cell).map_err(|e| cannot("CSV", &e))?;
-                put_quoted(&mut bytes, &self.cell);
+                values.value(row).write(&mut self.cell).map_err(|e| encode_error("CSV", &e))?;
+                write_csv_field(&mut bytes, &self.cell);
             }
             bytes.push(b'\n');
         }
@@ -133,36 +135,37 @@ impl Encoder for Csv {
     }
 }
 
-/// Writes the texts within lists and structs. The library's own quotes are Rust's, which escape the marks of many scripts.
+/// Formats strings inside lists and structs as JSON. Arrow uses Rust's `Debug` quoting, which
+/// escapes the combining marks of many scripts.
 #[derive(Debug)]
-struct JsonTexts;
+struct JsonStringFormatterFactory;
 
-impl ArrayFormatterFactory for JsonTexts {
+impl ArrayFormatterFactory for JsonStringFormatterFactory {
     fn create_array_formatter<'a>(
         &self,
         values: &'a dyn Array,
         _: &FormatOptions<'a>,
         _: Option<&'a Field>,
     ) -> std::result::Result<Option<ArrayFormatter<'a>>, ArrowError> {
-        let kind = if let DataType::Dictionary(_, kind) = values.data_type() { kind } else { values.data_type() };
-        if !kind.is_string() {
+        let data_type = if let DataType::Dictionary(_, data_type) = values.data_type() { data_type } else { values.data_type() };
+        if !data_type.is_string() {
             return Ok(None);
         }
-        let texts = cast(values, &DataType::Utf8View)?.as_string_view().clone();
-        Ok(Some(ArrayFormatter::new(Box::new(InQuotes(texts)), false)))
+        let strings = cast(values, &DataType::Utf8View)?.as_string_view().clone();
+        Ok(Some(ArrayFormatter::new(Box::new(JsonStringFormatter(strings)), false)))
     }
 }
 
-struct InQuotes(StringViewArray);
+struct JsonStringFormatter(StringViewArray);
 
-impl DisplayIndex for InQuotes {
+impl DisplayIndex for JsonStringFormatter {
     fn write(&self, row: usize, out: &mut dyn fmt::Write) -> FormatResult {
         Ok(write!(out, "{}", serde_json::Value::from(self.0.is_valid(row).then(|| self.0.value(row))))?)
     }
 }
 
-/// A value that is there: between quotes where it would be read as something else without, as an empty one would.
-fn put_quoted(out: &mut Vec<u8>, text: &str) {
+/// Writes a non-null CSV field, quoted if it is empty or contains a special character.
+fn write_csv_field(out: &mut Vec<u8>, text: &str) {
     if !text.is_empty() && !text.bytes().any(|byte| matches!(byte, b',' | b'"' | b'\n' | b'\r')) {
         return out.extend_from_slice(text.as_bytes());
     }
@@ -176,58 +179,60 @@ fn put_quoted(out: &mut Vec<u8>, text: &str) {
     out.push(b'"');
 }
 
-/// Refuses times that no calendar reaches: the library's writers would put an error's text in their place.
-pub(super) fn check_times(batch: &RecordBatch) -> Result<()> {
+/// Rejects temporal values outside the calendar's range, for which Arrow's writers would output an
+/// error message as the value.
+pub(super) fn ensure_times_in_range(batch: &RecordBatch) -> Result<()> {
     let strict = FormatOptions::default().with_display_error(false);
-    for (column, field) in batch.columns().iter().zip(batch.schema().fields()).filter(|(column, _)| may_be_out_of_reach(column.data_type()))
+    for (column, field) in batch.columns().iter().zip(batch.schema().fields()).filter(|(column, _)| may_be_out_of_range(column.data_type()))
     {
-        let values = ArrayFormatter::try_new(column, &strict).map_err(|e| cannot("text", &e))?;
+        let values = ArrayFormatter::try_new(column, &strict).map_err(|e| encode_error("text", &e))?;
         if (0..column.len()).any(|row| values.value(row).try_to_string().is_err()) {
-            return Err(Error::sql(format!("column '{}' has a time that no calendar reaches: ask for it as a number", field.name())));
+            return Err(Error::sql(format!("column '{}' has a date or time that is out of range: cast it to a number", field.name())));
         }
     }
     Ok(())
 }
 
-/// Nanoseconds in 64 bits never are.
-fn may_be_out_of_reach(kind: &DataType) -> bool {
-    match kind {
+/// Returns whether values of this type can be outside the calendar's range. 64-bit nanosecond
+/// timestamps never are.
+fn may_be_out_of_range(data_type: &DataType) -> bool {
+    match data_type {
         DataType::Timestamp(TimeUnit::Nanosecond, _) => false,
         DataType::List(field) | DataType::LargeList(field) | DataType::FixedSizeList(field, _) | DataType::Map(field, _) => {
-            may_be_out_of_reach(field.data_type())
+            may_be_out_of_range(field.data_type())
         }
-        DataType::Struct(fields) => fields.iter().any(|field| may_be_out_of_reach(field.data_type())),
-        kind => kind.is_temporal(),
+        DataType::Struct(fields) => fields.iter().any(|field| may_be_out_of_range(field.data_type())),
+        data_type => data_type.is_temporal(),
     }
 }
 
-/// The batch with the times of all zones in UTC.
-fn in_utc(batch: &RecordBatch, format: &str) -> Result<RecordBatch> {
+/// Converts all zoned timestamps in `batch` to UTC.
+fn to_utc(batch: &RecordBatch, format: &str) -> Result<RecordBatch> {
     let schema = batch.schema();
-    let types: Vec<Option<DataType>> = schema.fields().iter().map(|field| type_in_utc(field.data_type())).collect();
+    let types: Vec<Option<DataType>> = schema.fields().iter().map(|field| utc_type(field.data_type())).collect();
     if types.iter().all(Option::is_none) {
         return Ok(batch.clone());
     }
     let (mut fields, mut columns) = (Vec::new(), Vec::new());
-    for ((field, column), other) in schema.fields().iter().zip(batch.columns()).zip(types) {
-        match other {
+    for ((field, column), target_type) in schema.fields().iter().zip(batch.columns()).zip(types) {
+        match target_type {
             None => {
                 fields.push(field.clone());
                 columns.push(column.clone());
             }
-            Some(other) => {
-                columns.push(cast(column, &other).map_err(|e| cannot(format, &e))?);
-                fields.push(Arc::new(field.as_ref().clone().with_data_type(other)));
+            Some(target_type) => {
+                columns.push(cast(column, &target_type).map_err(|e| encode_error(format, &e))?);
+                fields.push(Arc::new(field.as_ref().clone().with_data_type(target_type)));
             }
         }
     }
-    RecordBatch::try_new(Arc::new(Schema::new(fields)), columns).map_err(|e| cannot(format, &e))
+    RecordBatch::try_new(Arc::new(Schema::new(fields)), columns).map_err(|e| encode_error(format, &e))
 }
 
-/// The type with UTC in place of other zones; `None` where there are none.
-fn type_in_utc(kind: &DataType) -> Option<DataType> {
-    let inner = |field: &FieldRef| type_in_utc(field.data_type()).map(|kind| Arc::new(field.as_ref().clone().with_data_type(kind)));
-    Some(match kind {
+/// Returns the type with every time zone replaced by UTC, or `None` if nothing changes.
+fn utc_type(data_type: &DataType) -> Option<DataType> {
+    let inner = |field: &FieldRef| utc_type(field.data_type()).map(|data_type| Arc::new(field.as_ref().clone().with_data_type(data_type)));
+    Some(match data_type {
         DataType::Timestamp(unit, Some(zone)) if &**zone != "+00:00" => DataType::Timestamp(*unit, Some("+00:00".into())),
         DataType::List(field) => DataType::List(inner(field)?),
         DataType::LargeList(field) => DataType::LargeList(inner(field)?),

@@ -1,6 +1,8 @@
-//! `arrow_cast` and `arrow_try_cast`, whose types are texts: no deeper and no wider than others, and only those that all steps know.
+//! Limits on the target type of `arrow_cast` and `arrow_try_cast`.
 //!
-//! Reading the text of a type recurses as deep as it is nested, and a value of fixed size takes all of that also where it is NULL.
+//! The type is given as a string, so it bypasses the checks on SQL types. Parsing it recurses once
+//! per nesting level, and a fixed-size value takes its full size even when NULL. Types that not
+//! every operator supports are rejected too.
 
 use std::sync::Arc;
 
@@ -13,25 +15,25 @@ use datafusion::logical_expr::{
     ColumnarValue, Documentation, Expr, ReturnFieldArgs, ScalarFunctionArgs, ScalarUDF, ScalarUDFImpl, Signature,
 };
 
-/// Types within each other.
-pub(crate) const MAX_DEPTH: usize = 50;
-/// Bytes of a value of fixed size: it stands in each row of a batch.
+/// Maximum nesting depth of a type.
+pub(crate) const MAX_TYPE_DEPTH: usize = 50;
+/// Maximum size of a fixed-size value, which is allocated for every row of a batch.
 const MAX_FIXED_BYTES: usize = 16 << 10;
 
-/// Gives a session the functions, bounded.
+/// Replaces DataFusion's cast functions with checked versions.
 pub(crate) fn register(session: &mut SessionState) {
     for name in ["arrow_cast", "arrow_try_cast"] {
-        let inner = session.udf(name).expect("DataFusion has this function");
-        session.register_udf(Arc::new(ScalarUDF::new_from_impl(BoundedCast { inner }))).expect("a session takes functions");
+        let inner = session.udf(name).expect("built-in function should be registered");
+        session.register_udf(Arc::new(ScalarUDF::new_from_impl(LimitedCastUdf { inner }))).expect("registering a function cannot fail");
     }
 }
 
 #[derive(Debug, PartialEq, Eq, Hash)]
-struct BoundedCast {
+struct LimitedCastUdf {
     inner: Arc<ScalarUDF>,
 }
 
-impl ScalarUDFImpl for BoundedCast {
+impl ScalarUDFImpl for LimitedCastUdf {
     fn name(&self) -> &str {
         self.inner.name()
     }
@@ -40,18 +42,18 @@ impl ScalarUDFImpl for BoundedCast {
         self.inner.signature()
     }
 
-    fn return_type(&self, given: &[DataType]) -> Result<DataType> {
-        self.inner.return_type(given)
+    fn return_type(&self, arg_types: &[DataType]) -> Result<DataType> {
+        self.inner.return_type(arg_types)
     }
 
     fn return_field_from_args(&self, args: ReturnFieldArgs) -> Result<FieldRef> {
-        check(args.scalar_arguments.get(1).copied().flatten())?;
+        validate_type(args.scalar_arguments.get(1).copied().flatten())?;
         self.inner.return_field_from_args(args)
     }
 
     fn simplify(&self, args: Vec<Expr>, info: &SimplifyContext) -> Result<ExprSimplifyResult> {
-        // The one before may not have been asked, or not been heard.
-        check(args.get(1).and_then(Expr::as_literal))?;
+        // `return_field_from_args` may not have been called, or its error may have been ignored.
+        validate_type(args.get(1).and_then(Expr::as_literal))?;
         self.inner.simplify(args, info)
     }
 
@@ -64,38 +66,42 @@ impl ScalarUDFImpl for BoundedCast {
     }
 }
 
-/// Refuses the text of a type that is too deep or too wide; what is none is left to the function.
-fn check(text: Option<&ScalarValue>) -> Result<()> {
+/// Rejects a type string that is too deeply nested, too wide or unsupported. Invalid strings are
+/// left to the wrapped function.
+fn validate_type(text: Option<&ScalarValue>) -> Result<()> {
     let Some(text) = text.and_then(ScalarValue::try_as_str).flatten() else { return Ok(()) };
-    if depth(text) > MAX_DEPTH {
-        return plan_err!("the type of a cast is nested too deeply, the limit is {MAX_DEPTH}");
+    if nesting_depth(text) > MAX_TYPE_DEPTH {
+        return plan_err!("cast target type is nested too deeply, the limit is {MAX_TYPE_DEPTH}");
     }
     match text.parse::<DataType>() {
-        Ok(ref kind) if let Some(odd) = odd_part(kind) => {
-            plan_err!("a cast to {odd} is not there: plain types, lists, structs and dictionaries of Utf8 are")
+        Ok(ref data_type) if let Some(unsupported) = find_unsupported_type(data_type) => {
+            plan_err!("cast to {unsupported} is not supported; use a scalar type, a list, a struct or a dictionary of Utf8")
         }
-        Ok(kind) if fixed_bytes(&kind) > MAX_FIXED_BYTES => plan_err!("a value of type {kind} takes more than {MAX_FIXED_BYTES} bytes"),
+        Ok(data_type) if fixed_bytes(&data_type) > MAX_FIXED_BYTES => {
+            plan_err!("type {data_type} is too large: each value takes more than {MAX_FIXED_BYTES} bytes")
+        }
         _ => Ok(()),
     }
 }
 
-/// The part of a type that Arrow reads but cannot always make, or a format not write.
-fn odd_part(kind: &DataType) -> Option<&DataType> {
+/// Returns a component of the type that Arrow can parse but not always construct, or that an output
+/// format cannot write.
+fn find_unsupported_type(data_type: &DataType) -> Option<&DataType> {
     use DataType as T;
-    match kind {
-        T::FixedSizeBinary(..=0) | T::FixedSizeList(_, ..=0) => Some(kind),
-        T::Decimal32(_, ..0) | T::Decimal64(_, ..0) | T::Decimal128(_, ..0) | T::Decimal256(_, ..0) => Some(kind),
-        T::List(field) | T::LargeList(field) | T::FixedSizeList(field, _) => odd_part(field.data_type()),
-        T::Struct(fields) => fields.iter().find_map(|field| odd_part(field.data_type())),
+    match data_type {
+        T::FixedSizeBinary(..=0) | T::FixedSizeList(_, ..=0) => Some(data_type),
+        T::Decimal32(_, ..0) | T::Decimal64(_, ..0) | T::Decimal128(_, ..0) | T::Decimal256(_, ..0) => Some(data_type),
+        T::List(field) | T::LargeList(field) | T::FixedSizeList(field, _) => find_unsupported_type(field.data_type()),
+        T::Struct(fields) => fields.iter().find_map(|field| find_unsupported_type(field.data_type())),
         T::Dictionary(key, value) if key.is_dictionary_key_type() && matches!(**value, T::Utf8 | T::LargeUtf8) => None,
-        T::Dictionary(..) | T::Map(..) | T::Union(..) | T::RunEndEncoded(..) | T::ListView(_) | T::LargeListView(_) => Some(kind),
+        T::Dictionary(..) | T::Map(..) | T::Union(..) | T::RunEndEncoded(..) | T::ListView(_) | T::LargeListView(_) => Some(data_type),
         _ => None,
     }
 }
 
-/// Parentheses that are open at once.
-fn depth(text: &str) -> usize {
-    let steps = text.chars().scan(0_usize, |open, c| {
+/// Returns the maximum nesting depth of parentheses.
+fn nesting_depth(text: &str) -> usize {
+    let depths = text.chars().scan(0_usize, |open, c| {
         match c {
             '(' => *open += 1,
             ')' => *open = open.saturating_sub(1),
@@ -103,18 +109,18 @@ fn depth(text: &str) -> usize {
         }
         Some(*open)
     });
-    steps.max().unwrap_or(0)
+    depths.max().unwrap_or(0)
 }
 
-/// Bytes that each value takes, whatever it is.
-fn fixed_bytes(kind: &DataType) -> usize {
-    match kind {
+/// Returns the number of bytes that each value of the type takes regardless of its content.
+fn fixed_bytes(data_type: &DataType) -> usize {
+    match data_type {
         DataType::FixedSizeBinary(bytes) => *bytes as usize,
         DataType::FixedSizeList(field, length) => fixed_bytes(field.data_type()).max(1).saturating_mul(*length as usize),
         DataType::Struct(fields) => fields.iter().fold(0, |sum, field| sum.saturating_add(fixed_bytes(field.data_type()))),
-        // A list has no values where it is NULL, but may have one.
+        // A NULL list has no elements, but assume one.
         DataType::List(field) | DataType::LargeList(field) => fixed_bytes(field.data_type()),
-        kind => kind.primitive_width().unwrap_or(size_of::<u128>()),
+        data_type => data_type.primitive_width().unwrap_or(size_of::<u128>()),
     }
 }
 
@@ -123,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn types_are_measured() {
+    fn computes_fixed_size_and_nesting_depth() {
         for (text, bytes) in [
             ("FixedSizeBinary(16)", 16),
             ("FixedSizeList(2147483647 x Int64)", 8 * 2_147_483_647),
@@ -132,6 +138,6 @@ mod tests {
         ] {
             assert_eq!(fixed_bytes(&text.parse().unwrap()), bytes, "{text}");
         }
-        assert_eq!(depth("Struct(\"a\": List(Int64), \"b\": Int8)"), 2);
+        assert_eq!(nesting_depth("Struct(\"a\": List(Int64), \"b\": Int8)"), 2);
     }
 }

@@ -1,17 +1,23 @@
-//! Which of DataFusion's functions a statement may call.
+//! The functions available to SQL, and limits on their resource use.
 //!
-//! A function allocates what it gives before any memory pool is asked, some while the plan is made. Those that make a large
-//! value from a small number are not there (`range`, `generate_series` as a value, `array_repeat`, `array_resize`, `arrays_zip`).
-//! Those that give more than they get are bounded here ([`Bounded`]): what a call needs is told from its arguments first. Twice
-//! as much is more, too: a statement can say it thirty times. The same goes for the type of `struct(x, x)`, which the planner looks
-//! at field by field. In FROM, `generate_series` and `range` give their rows one batch after the other and stay.
+//! A scalar function allocates its result without consulting the memory pool, sometimes during
+//! planning. Functions that build a large value from a small number are removed: `range` and
+//! `generate_series` as scalars, `array_repeat`, `array_resize` and `arrays_zip`. The table
+//! functions `generate_series` and `range` stream their rows and remain available.
 //!
-//! | file | has |
+//! Functions whose output can exceed their input are wrapped in [`LimitedUdf`], which estimates the
+//! cost of a call from its arguments first. Even doubling counts, because a statement can repeat it
+//! thirty times. The same applies to the type of `struct(x, x)`, which the planner traverses field
+//! by field.
+//!
+//! | Module | Contents |
 //! |---|---|
-//! | `time_bucket` | what DataFusion does not have |
-//! | `operators` | the functions that it makes of `\|\|`, `~` and `[a, b]` |
-//! | `matching`, `percentiles`, `casts` | bounds for regular expressions, for centroids, for types that are told as text |
-//! | `unchanged` | how a value goes through a function that only hides it, or looks at it |
+//! | `time_bucket` | The `time_bucket` function |
+//! | `operators` | Limits for `\|\|`, `~` and `[a, b]` |
+//! | `regex`, `percentiles`, `casts` | Limits on regular expressions, centroids and cast types |
+//! | `call_budget` | Cancellation and memory checks between large expressions |
+//! | `cancellable_window` | Cancellation checks in window functions |
+//! | `identity` | Functions that hide or inspect a value without changing it |
 
 pub(crate) mod casts;
 mod matching;
@@ -36,34 +42,37 @@ use datafusion::logical_expr::{
     ColumnarValue, Documentation, Expr, ReturnFieldArgs, ScalarFunctionArgs, ScalarUDF, ScalarUDFImpl, Signature,
 };
 
-use self::operators::JOINED;
+use self::operators::CONCAT_NAME;
 use crate::error::Error;
 use crate::{corrections, stop, wide_rows};
 
-/// Bytes that one call may give, of one batch of rows.
-const MAX_BYTES: u64 = 64 << 20;
-/// The same where only the worst case can be told.
-const MAX_WORST_BYTES: u64 = 512 << 20;
-/// Bytes that a call may give whose arguments are no columns: it may be repeated for each row of a batch.
+/// Maximum output size of one call on one batch.
+const MAX_OUTPUT_BYTES: u64 = 64 << 20;
+/// Maximum output size of one call when only a worst-case estimate is available.
+const MAX_WORST_CASE_BYTES: u64 = 512 << 20;
+/// Maximum output size of a call with constant arguments, whose result may be repeated for every
+/// row of a batch.
 const MAX_CONSTANT_BYTES: u64 = 128 << 10;
-/// Pairs of letters that one call may compare: a second's work.
+/// Maximum number of character pairs that one call may compare. This takes about a second.
 const MAX_PAIRS: u64 = 512 << 20;
-/// The same where most texts take far fewer than the worst case, which is then some seconds' work.
-const MAX_WORST_PAIRS: u64 = 16 << 30;
-/// Bytes of the longest character that a text may be filled up with.
+/// Maximum number of pairs for functions that usually compare far fewer than the worst case. The
+/// worst case takes a few seconds.
+const MAX_WORST_CASE_PAIRS: u64 = 16 << 30;
+/// Maximum size of one padding character.
 const CHARACTER_BYTES: u64 = 4;
-/// Bytes of a value that is no text, in a list or as text.
+/// Estimated size of a non-string value, in a list or formatted as a string.
 const VALUE_BYTES: u64 = 32;
-/// Bytes of a value's place in a list.
-const PLACE_BYTES: u64 = 16;
-/// A constant of so many bytes may stand in the statement itself, whose length bounds how many there are.
-const WRITTEN_BYTES: u64 = 64;
-/// Fields and lists in the type of one value.
+/// Estimated overhead of one list element.
+const LIST_SLOT_BYTES: u64 = 16;
+/// Constants up to this size are not counted. They may be literals, whose number is limited by the
+/// statement length.
+const MAX_LITERAL_BYTES: u64 = 64;
+/// Maximum number of fields and lists in the type of one value.
 const MAX_FIELDS: usize = 500;
-/// Functions that nobody needs for telemetry.
-const LEFT_OUT: [&str; 5] = ["range", "generate_series", "array_repeat", "array_resize", "arrays_zip"];
+/// Removed functions, which telemetry queries do not need.
+const REMOVED_FUNCTIONS: [&str; 5] = ["range", "generate_series", "array_repeat", "array_resize", "arrays_zip"];
 
-/// Gives a session our functions and bounds DataFusion's.
+/// Registers alluvium's functions, and removes or limits DataFusion's.
 pub(crate) fn register(session: &mut SessionState) {
     time_bucket::register(session);
     casts::register(session);
@@ -71,251 +80,262 @@ pub(crate) fn register(session: &mut SessionState) {
     percentiles::register(session);
     wide_rows::calls::register(session);
     corrections::register(session);
-    for name in LEFT_OUT {
-        session.deregister_udf(name).expect("a session forgets functions");
+    for name in REMOVED_FUNCTIONS {
+        session.deregister_udf(name).expect("deregistering a function cannot fail");
     }
-    for (name, growth) in BOUNDED {
+    for (name, cost_model) in LIMITED_FUNCTIONS {
         let Ok(inner) = session.udf(name) else { continue };
-        session.register_udf(bounded(inner, growth)).expect("a session takes functions");
+        session.register_udf(limited_udf(inner, cost_model)).expect("registering a function cannot fail");
     }
 }
 
-/// How the bytes that a function gives, or its time, follow from those that it gets.
+/// Describes how the output size or running time of a function depends on its arguments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum Growth {
-    /// The first argument, as often as the second says.
-    Times,
-    /// As many characters as the second argument says.
-    Characters,
-    /// The first argument, and the third wherever the second stands in it.
-    Replaced,
-    /// The same where the second is a pattern.
-    Matched,
-    /// All arguments together, so many times or twice that.
-    Sum(u64),
-    /// The same, and the first before each of the others.
-    Between,
-    /// The first, a list, and the others with each of its values.
-    Each,
-    /// A number; but it takes time for each pair of letters of the two arguments.
-    Pairs,
-    /// No more than it gets; but at worst it takes time for each such pair, or for each pair of values of two lists.
-    Search,
-    /// What a pattern finds; but reading patterns takes room, and finding every match may take long. So it is where matches are replaced.
-    Found,
+enum CostModel {
+    /// The first argument, repeated as many times as the second specifies.
+    Repeat,
+    /// As many characters as the second argument specifies.
+    Pad,
+    /// The first argument, plus the third for each occurrence of the second.
+    Replace,
+    /// Like `Replace`, but the second argument is a regular expression.
+    RegexReplace,
+    /// The total size of the arguments times this factor, or up to twice that.
+    Linear(u64),
+    /// The total size of the arguments, plus the first once for each of the others.
+    Separator,
+    /// The first argument, a list, plus the other arguments once per element.
+    PerElement,
+    /// A small result, but the time is proportional to the product of the two string lengths.
+    Quadratic,
+    /// No larger than the input, but the worst-case time is proportional to the product of two
+    /// string or list lengths.
+    WorstCaseQuadratic,
+    /// A small result, but compiling patterns takes memory and finding all matches may be slow.
+    /// This also applies to `RegexReplace`.
+    RegexSearch,
 }
 
-/// Functions that give more than they get, or take long.
-const BOUNDED: [(&str, Growth); 41] = [
-    ("repeat", Growth::Times),
-    ("lpad", Growth::Characters),
-    ("rpad", Growth::Characters),
-    ("replace", Growth::Replaced),
-    ("regexp_replace", Growth::Matched),
-    ("translate", Growth::Sum(1)),
-    // These give no more than they get; but texts that are repeated are one text until something is made of them.
-    ("upper", Growth::Sum(1)),
-    ("lower", Growth::Sum(1)),
-    ("initcap", Growth::Sum(1)),
-    ("reverse", Growth::Sum(1)),
-    ("split_part", Growth::Sum(1)),
-    // A view of each part.
-    ("string_to_array", Growth::Sum(16)),
-    ("overlay", Growth::Sum(1)),
-    ("concat", Growth::Sum(1)),
-    (JOINED, Growth::Sum(1)),
-    ("concat_ws", Growth::Between),
-    ("encode", Growth::Sum(1)),
-    // `%+` becomes 35 characters.
-    ("to_char", Growth::Sum(18)),
-    ("make_array", Growth::Sum(1)),
-    ("array_append", Growth::Sum(1)),
-    ("array_prepend", Growth::Sum(1)),
-    ("array_concat", Growth::Sum(1)),
-    ("array_union", Growth::Sum(1)),
-    ("array_to_string", Growth::Each),
-    ("array_replace", Growth::Each),
-    ("array_replace_n", Growth::Each),
-    ("array_replace_all", Growth::Each),
-    ("struct", Growth::Sum(1)),
-    ("named_struct", Growth::Sum(1)),
-    ("map", Growth::Sum(1)),
-    ("levenshtein", Growth::Pairs),
-    ("strpos", Growth::Search),
-    ("btrim", Growth::Search),
-    ("ltrim", Growth::Search),
-    ("rtrim", Growth::Search),
-    ("array_has_any", Growth::Search),
-    ("array_has_all", Growth::Search),
-    ("regexp_count", Growth::Found),
-    ("regexp_instr", Growth::Found),
-    ("regexp_like", Growth::Found),
-    ("regexp_match", Growth::Found),
+/// Functions whose output can exceed their input, or that can be slow.
+const LIMITED_FUNCTIONS: [(&str, CostModel); 41] = [
+    ("repeat", CostModel::Repeat),
+    ("lpad", CostModel::Pad),
+    ("rpad", CostModel::Pad),
+    ("replace", CostModel::Replace),
+    ("regexp_replace", CostModel::RegexReplace),
+    ("translate", CostModel::Linear(1)),
+    // These do not grow their input, but they materialize strings that views had shared.
+    ("upper", CostModel::Linear(1)),
+    ("lower", CostModel::Linear(1)),
+    ("initcap", CostModel::Linear(1)),
+    ("reverse", CostModel::Linear(1)),
+    ("split_part", CostModel::Linear(1)),
+    // Each part needs a 16-byte view.
+    ("string_to_array", CostModel::Linear(16)),
+    ("overlay", CostModel::Linear(1)),
+    ("concat", CostModel::Linear(1)),
+    (CONCAT_NAME, CostModel::Linear(1)),
+    ("concat_ws", CostModel::Separator),
+    ("encode", CostModel::Linear(1)),
+    // `%+` expands to 35 characters.
+    ("to_char", CostModel::Linear(18)),
+    ("make_array", CostModel::Linear(1)),
+    ("array_append", CostModel::Linear(1)),
+    ("array_prepend", CostModel::Linear(1)),
+    ("array_concat", CostModel::Linear(1)),
+    ("array_union", CostModel::Linear(1)),
+    ("array_to_string", CostModel::PerElement),
+    ("array_replace", CostModel::PerElement),
+    ("array_replace_n", CostModel::PerElement),
+    ("array_replace_all", CostModel::PerElement),
+    ("struct", CostModel::Linear(1)),
+    ("named_struct", CostModel::Linear(1)),
+    ("map", CostModel::Linear(1)),
+    ("levenshtein", CostModel::Quadratic),
+    ("strpos", CostModel::WorstCaseQuadratic),
+    ("btrim", CostModel::WorstCaseQuadratic),
+    ("ltrim", CostModel::WorstCaseQuadratic),
+    ("rtrim", CostModel::WorstCaseQuadratic),
+    ("array_has_any", CostModel::WorstCaseQuadratic),
+    ("array_has_all", CostModel::WorstCaseQuadratic),
+    ("regexp_count", CostModel::RegexSearch),
+    ("regexp_instr", CostModel::RegexSearch),
+    ("regexp_like", CostModel::RegexSearch),
+    ("regexp_match", CostModel::RegexSearch),
 ];
 
-fn bounded(inner: Arc<ScalarUDF>, growth: Growth) -> Arc<ScalarUDF> {
-    Arc::new(ScalarUDF::new_from_impl(Bounded { inner, growth }))
+fn limited_udf(inner: Arc<ScalarUDF>, cost_model: CostModel) -> Arc<ScalarUDF> {
+    Arc::new(ScalarUDF::new_from_impl(LimitedUdf { inner, cost_model }))
 }
 
-/// The call, bounded if it is one that may give more than it gets.
-pub(crate) fn bound(call: ScalarFunction) -> Transformed<Expr> {
-    let is_bounded = (call.func.inner().as_ref() as &dyn Any).is::<Bounded>();
-    let growth = BOUNDED.iter().find(|(name, _)| !is_bounded && *name == call.func.name()).map(|(_, growth)| *growth);
-    let func = growth.map_or_else(|| call.func.clone(), |growth| bounded(call.func.clone(), growth));
-    Transformed::new_transformed(Expr::ScalarFunction(ScalarFunction { func, ..call }), growth.is_some())
+/// Wraps the called function in [`LimitedUdf`] if it has a cost model and is not wrapped yet.
+pub(crate) fn limit_call(call: ScalarFunction) -> Transformed<Expr> {
+    let is_limited = (call.func.inner().as_ref() as &dyn Any).is::<LimitedUdf>();
+    let cost_model = LIMITED_FUNCTIONS.iter().find(|(name, _)| !is_limited && *name == call.func.name()).map(|(_, cost_model)| *cost_model);
+    let func = cost_model.map_or_else(|| call.func.clone(), |cost_model| limited_udf(call.func.clone(), cost_model));
+    Transformed::new_transformed(Expr::ScalarFunction(ScalarFunction { func, ..call }), cost_model.is_some())
 }
 
-/// A function that refuses to give too much.
+/// Wraps a function and rejects calls whose estimated cost exceeds the limit.
 #[derive(Debug, PartialEq, Eq, Hash)]
-struct Bounded {
+struct LimitedUdf {
     inner: Arc<ScalarUDF>,
-    growth: Growth,
+    cost_model: CostModel,
 }
 
-impl Bounded {
-    /// Calls it for each half of the rows: the query can be stopped in between.
-    fn in_halves(&self, args: &ScalarFunctionArgs) -> Result<ColumnarValue> {
-        let of = |rows| self.invoke_with_args(matching::of_rows(args, rows));
-        let (half, all) = (args.number_rows / 2, args.number_rows);
-        Ok(ColumnarValue::Array(concat(&[&of(0..half)?.into_array(half)?, &of(half..all)?.into_array(all - half)?])?))
+impl LimitedUdf {
+    /// Invokes the function on each half of the rows, so that the query can be cancelled in
+    /// between.
+    fn invoke_in_halves(&self, args: &ScalarFunctionArgs) -> Result<ColumnarValue> {
+        let invoke = |rows| self.invoke_with_args(matching::slice_args(args, rows));
+        let (half, num_rows) = (args.number_rows / 2, args.number_rows);
+        Ok(ColumnarValue::Array(concat(&[&invoke(0..half)?.into_array(half)?, &invoke(half..num_rows)?.into_array(num_rows - half)?])?))
     }
 
-    /// Bytes that a call gives at most, and may give.
-    fn bytes(&self, args: &ScalarFunctionArgs) -> Result<(u64, u64)> {
-        let constant = args.args.iter().all(|arg| matches!(arg, ColumnarValue::Scalar(_)));
-        let rows = if constant { 1 } else { args.number_rows };
-        let limit = match (constant, self.growth) {
-            (_, Growth::Pairs) => MAX_PAIRS,
-            (_, Growth::Search) => MAX_WORST_PAIRS,
+    /// Returns an upper bound on the cost of a call and the applicable limit, both in bytes or
+    /// compared pairs.
+    fn estimate_cost(&self, args: &ScalarFunctionArgs) -> Result<(u64, u64)> {
+        let is_constant = args.args.iter().all(|arg| matches!(arg, ColumnarValue::Scalar(_)));
+        let rows = if is_constant { 1 } else { args.number_rows };
+        let limit = match (is_constant, self.cost_model) {
+            (_, CostModel::Quadratic) => MAX_PAIRS,
+            (_, CostModel::WorstCaseQuadratic) => MAX_WORST_CASE_PAIRS,
             (true, _) => MAX_CONSTANT_BYTES,
-            (false, Growth::Times | Growth::Characters | Growth::Replaced) => MAX_BYTES,
-            (false, _) => MAX_WORST_BYTES,
+            (false, CostModel::Repeat | CostModel::Pad | CostModel::Replace) => MAX_OUTPUT_BYTES,
+            (false, _) => MAX_WORST_CASE_BYTES,
         };
-        let written = if constant { WRITTEN_BYTES } else { 0 };
-        let all = |args: &[ColumnarValue]| -> Result<u64> {
-            let all = args.iter().map(|arg| Ok(sum(lengths(arg, rows)?)));
-            Ok(sum(all.collect::<Result<Vec<u64>>>()?.into_iter().filter(|bytes| *bytes > written)))
+        let literal_threshold = if is_constant { MAX_LITERAL_BYTES } else { 0 };
+        let total_size = |args: &[ColumnarValue]| -> Result<u64> {
+            let arg_sizes = args.iter().map(|arg| Ok(saturating_sum(value_sizes(arg, rows)?)));
+            Ok(saturating_sum(arg_sizes.collect::<Result<Vec<u64>>>()?.into_iter().filter(|bytes| *bytes > literal_threshold)))
         };
-        let bytes = match (self.growth, args.args.as_slice()) {
-            (Growth::Times, [text, count, ..]) => {
-                let (texts, counts) = (lengths(text, rows)?, numbers(count, rows)?);
+        let cost = match (self.cost_model, args.args.as_slice()) {
+            (CostModel::Repeat, [text, count, ..]) => {
+                let (texts, counts) = (value_sizes(text, rows)?, non_negative_values(count, rows)?);
                 texts.iter().zip(&counts).map(|(text, count)| text.saturating_mul(*count)).fold(0, u64::saturating_add)
             }
-            (Growth::Pairs | Growth::Search, [a, b, ..]) => {
-                sum(parts(a, rows)?.iter().zip(parts(b, rows)?).map(|(a, b)| a.saturating_mul(b)))
+            (CostModel::Quadratic | CostModel::WorstCaseQuadratic, [a, b, ..]) => {
+                saturating_sum(element_counts(a, rows)?.iter().zip(element_counts(b, rows)?).map(|(a, b)| a.saturating_mul(b)))
             }
-            (Growth::Characters, [_, count, ..]) => {
-                numbers(count, rows)?.iter().map(|count| count.saturating_mul(CHARACTER_BYTES)).fold(0, u64::saturating_add)
+            (CostModel::Pad, [_, count, ..]) => {
+                non_negative_values(count, rows)?.iter().map(|count| count.saturating_mul(CHARACTER_BYTES)).fold(0, u64::saturating_add)
             }
-            (Growth::Replaced, [text, what, with, ..]) => {
-                let (texts, whats, withs) = (text.to_array(rows)?, what.to_array(rows)?, lengths(with, rows)?);
-                let (texts, whats) = (cast(&texts, &DataType::LargeUtf8)?, cast(&whats, &DataType::LargeUtf8)?);
-                let given = || texts.as_string::<i64>().iter().zip(whats.as_string::<i64>().iter()).zip(&withs);
-                let most = given().map(|((text, what), with)| replaced(text, what, *with, at_most)).fold(0, u64::saturating_add);
-                match most <= limit {
-                    true => most,
-                    false => given().map(|((text, what), with)| replaced(text, what, *with, places)).fold(0, u64::saturating_add),
+            (CostModel::Replace, [text, pattern, replacement, ..]) => {
+                let (texts, patterns, replacements) = (text.to_array(rows)?, pattern.to_array(rows)?, value_sizes(replacement, rows)?);
+                let (texts, patterns) = (cast(&texts, &DataType::LargeUtf8)?, cast(&patterns, &DataType::LargeUtf8)?);
+                let inputs = || texts.as_string::<i64>().iter().zip(patterns.as_string::<i64>().iter()).zip(&replacements);
+                let upper_bound = inputs()
+                    .map(|((text, pattern), replacement)| replaced_size(text, pattern, *replacement, max_occurrences))
+                    .fold(0, u64::saturating_add);
+                match upper_bound <= limit {
+                    true => upper_bound,
+                    false => inputs()
+                        .map(|((text, pattern), replacement)| replaced_size(text, pattern, *replacement, count_occurrences))
+                        .fold(0, u64::saturating_add),
                 }
             }
-            (Growth::Matched, [text, _, with, rest @ ..]) => {
-                let everywhere = matching::everywhere(rest.first());
-                let (texts, withs) = (lengths(text, rows)?, lengths(with, rows)?);
-                // A reference to what was matched gives no more than that again, and is two signs long at least.
-                let refers = !matches!(with, ColumnarValue::Scalar(with) if !with.to_string().contains(['\\', '$']));
-                let of = |(text, with): (&u64, &u64)| {
-                    let places = if everywhere { text + 1 } else { 1 };
-                    let matched = if refers { text.saturating_mul(with / 2) } else { 0 };
-                    text.saturating_add(places.saturating_mul(*with)).saturating_add(matched)
+            (CostModel::RegexReplace, [text, _, replacement, rest @ ..]) => {
+                let is_global = matching::may_be_global(rest.first());
+                let (texts, replacements) = (value_sizes(text, rows)?, value_sizes(replacement, rows)?);
+                // A backreference takes at least two characters and expands to at most the match.
+                let has_backreference =
+                    !matches!(replacement, ColumnarValue::Scalar(replacement) if !replacement.to_string().contains(['\\', '$']));
+                let row_cost = |(text, replacement): (&u64, &u64)| {
+                    let matches = if is_global { text + 1 } else { 1 };
+                    let matched = if has_backreference { text.saturating_mul(replacement / 2) } else { 0 };
+                    text.saturating_add(matches.saturating_mul(*replacement)).saturating_add(matched)
                 };
-                texts.iter().zip(&withs).map(of).fold(0, u64::saturating_add)
+                texts.iter().zip(&replacements).map(row_cost).fold(0, u64::saturating_add)
             }
-            (Growth::Sum(times), args) => all(args)?.saturating_mul(times),
-            (Growth::Between, [between, others @ ..]) => {
-                all(args.args.as_slice())?.saturating_add(sum(lengths(between, rows)?).saturating_mul(others.len() as u64))
-            }
-            (Growth::Each, [list, others @ ..]) => {
-                let most = others.iter().map(|other| Ok(lengths(other, rows)?.into_iter().max().unwrap_or(0)));
-                let (list, most) = (sum(lengths(list, rows)?), sum(most.collect::<Result<Vec<u64>>>()?));
-                list.saturating_add((list / PLACE_BYTES).saturating_mul(most))
+            (CostModel::Linear(factor), args) => total_size(args)?.saturating_mul(factor),
+            (CostModel::Separator, [separator, others @ ..]) => total_size(args.args.as_slice())?
+                .saturating_add(saturating_sum(value_sizes(separator, rows)?).saturating_mul(others.len() as u64)),
+            (CostModel::PerElement, [list, others @ ..]) => {
+                let upper_bound = others.iter().map(|other| Ok(value_sizes(other, rows)?.into_iter().max().unwrap_or(0)));
+                let (list, upper_bound) =
+                    (saturating_sum(value_sizes(list, rows)?), saturating_sum(upper_bound.collect::<Result<Vec<u64>>>()?));
+                list.saturating_add((list / LIST_SLOT_BYTES).saturating_mul(upper_bound))
             }
             _ => 0,
         };
-        Ok((bytes, limit))
+        Ok((cost, limit))
     }
 }
 
-/// Fields and lists in a type; more than `most` are not counted to their end.
-fn fields_of(kind: &DataType, most: usize) -> usize {
-    let within = |field: &FieldRef, most| 1 + fields_of(field.data_type(), most);
-    match kind {
-        DataType::Struct(fields) => fields.iter().fold(0, |sum, field| if sum > most { sum } else { sum + within(field, most - sum) }),
-        DataType::List(field) | DataType::Map(field, _) => within(field, most),
+/// Counts the fields and lists in a type. May stop early once the count exceeds `limit`.
+fn count_fields(data_type: &DataType, limit: usize) -> usize {
+    let count_nested = |field: &FieldRef, limit| 1 + count_fields(field.data_type(), limit);
+    match data_type {
+        DataType::Struct(fields) => {
+            fields.iter().fold(0, |sum, field| if sum > limit { sum } else { sum + count_nested(field, limit - sum) })
+        }
+        DataType::List(field) | DataType::Map(field, _) => count_nested(field, limit),
         _ => 0,
     }
 }
 
-fn sum(bytes: impl IntoIterator<Item = u64>) -> u64 {
+fn saturating_sum(bytes: impl IntoIterator<Item = u64>) -> u64 {
     bytes.into_iter().fold(0, u64::saturating_add)
 }
 
-/// Bytes of each row's value.
-pub(crate) fn lengths(values: &ColumnarValue, rows: usize) -> Result<Vec<u64>> {
+/// Returns the size of each row's value in bytes.
+pub(crate) fn value_sizes(values: &ColumnarValue, rows: usize) -> Result<Vec<u64>> {
     match values {
-        ColumnarValue::Array(array) => lengths_of(array),
-        ColumnarValue::Scalar(_) => Ok(vec![lengths_of(&values.to_array(1)?)?.first().copied().unwrap_or(0); rows]),
+        ColumnarValue::Array(array) => array_value_sizes(array),
+        ColumnarValue::Scalar(_) => Ok(vec![array_value_sizes(&values.to_array(1)?)?.first().copied().unwrap_or(0); rows]),
     }
 }
 
-/// The same; of lists and structs the first is told to have those of all. A text counts wherever it stands, although several
-/// places may share its bytes: what is made of them next may not.
-fn lengths_of(array: &ArrayRef) -> Result<Vec<u64>> {
+/// Returns the size of each value in bytes. For nested types the total is attributed to the first
+/// row. Shared strings count once per occurrence, because the next function may copy them.
+fn array_value_sizes(array: &ArrayRef) -> Result<Vec<u64>> {
     if let Some(texts) = array.as_string_view_opt() {
-        // The low half of a view is its text's length.
+        // The low 32 bits of a view hold the string length.
         return Ok(texts.views().iter().map(|&view| (view as u32).into()).collect());
     }
-    let texts = |array: &ArrayRef| -> Result<Vec<u64>> {
+    let string_sizes = |array: &ArrayRef| -> Result<Vec<u64>> {
         let lengths = cast(&length(array)?, &DataType::Int64)?;
         Ok(lengths.as_primitive::<Int64Type>().iter().map(|length| length.unwrap_or(0).unsigned_abs()).collect())
     };
-    let within = match array.data_type() {
+    let children = match array.data_type() {
         DataType::Utf8 | DataType::LargeUtf8 | DataType::Utf8View | DataType::Binary | DataType::LargeBinary | DataType::BinaryView => {
-            return texts(array);
+            return string_sizes(array);
         }
-        DataType::Dictionary(_, kind) => return lengths_of(&cast(array, kind)?),
+        DataType::Dictionary(_, data_type) => return array_value_sizes(&cast(array, data_type)?),
         DataType::List(_) => {
             let list = array.as_list::<i32>();
             let (first, last) = (list.offsets()[0] as usize, list.offsets()[list.len()] as usize);
             vec![list.values().slice(first, last - first)]
         }
-        kind if kind.is_nested() => array.to_data().child_data().iter().map(|child| make_array(child.clone())).collect(),
+        data_type if data_type.is_nested() => array.to_data().child_data().iter().map(|child| make_array(child.clone())).collect(),
         _ => return Ok(vec![VALUE_BYTES; array.len()]),
     };
-    let mut each = vec![0; array.len()];
-    if let Some(first) = each.first_mut() {
-        for values in &within {
-            *first += sum(lengths_of(values)?) + PLACE_BYTES * values.len() as u64;
+    let mut sizes = vec![0; array.len()];
+    if let Some(first) = sizes.first_mut() {
+        for values in &children {
+            *first += saturating_sum(array_value_sizes(values)?) + LIST_SLOT_BYTES * values.len() as u64;
         }
     }
-    Ok(each)
+    Ok(sizes)
 }
 
-/// Each row's letters, or the values of its list.
-fn parts(values: &ColumnarValue, rows: usize) -> Result<Vec<u64>> {
+/// Returns the string length or the number of list elements of each row.
+fn element_counts(values: &ColumnarValue, rows: usize) -> Result<Vec<u64>> {
     match values {
-        ColumnarValue::Scalar(value) => Ok(vec![sum(parts(&ColumnarValue::Array(value.to_array()?), 1)?); rows]),
-        ColumnarValue::Array(lists) if lists.data_type().is_list() => numbers(&ColumnarValue::Array(length(lists)?), rows),
-        ColumnarValue::Array(texts) => lengths_of(texts),
+        ColumnarValue::Scalar(value) => Ok(vec![saturating_sum(element_counts(&ColumnarValue::Array(value.to_array()?), 1)?); rows]),
+        ColumnarValue::Array(lists) if lists.data_type().is_list() => non_negative_values(&ColumnarValue::Array(length(lists)?), rows),
+        ColumnarValue::Array(texts) => array_value_sizes(texts),
     }
 }
 
-/// Each row's number; less than nothing is nothing.
-fn numbers(values: &ColumnarValue, rows: usize) -> Result<Vec<u64>> {
+/// Returns each row's integer value, treating NULL and negative values as zero.
+fn non_negative_values(values: &ColumnarValue, rows: usize) -> Result<Vec<u64>> {
     let numbers = cast(&values.to_array(rows)?, &DataType::Int64)?;
     Ok(numbers.as_primitive::<Int64Type>().iter().map(|n| n.unwrap_or(0).max(0).unsigned_abs()).collect())
 }
 
-/// The same for a function that takes less than nothing for very much.
-fn nothing_at_least(count: &ColumnarValue) -> ColumnarValue {
+/// Clamps negative counts to zero, for functions that would read them as huge unsigned values.
+fn clamp_negative(count: &ColumnarValue) -> ColumnarValue {
     match count {
         ColumnarValue::Scalar(ScalarValue::Int64(Some(count))) => ColumnarValue::Scalar(ScalarValue::Int64(Some(0.max(*count)))),
         ColumnarValue::Array(counts) if let Some(counts) = counts.as_primitive_opt::<Int64Type>() => {
@@ -325,24 +345,26 @@ fn nothing_at_least(count: &ColumnarValue) -> ColumnarValue {
     }
 }
 
-/// Bytes of a text in which something is replaced by so many bytes, wherever `places` says.
-fn replaced(text: Option<&str>, what: Option<&str>, with: u64, places: impl Fn(&str, &str) -> u64) -> u64 {
-    match (text, what) {
-        (Some(text), Some(what)) if !what.is_empty() => (text.len() as u64).saturating_add(places(text, what).saturating_mul(with)),
+/// Returns the size of `text` after `count_matches` replacements of `replacement` bytes each.
+fn replaced_size(text: Option<&str>, pattern: Option<&str>, replacement: u64, count_matches: impl Fn(&str, &str) -> u64) -> u64 {
+    match (text, pattern) {
+        (Some(text), Some(pattern)) if !pattern.is_empty() => {
+            (text.len() as u64).saturating_add(count_matches(text, pattern).saturating_mul(replacement))
+        }
         (Some(text), _) => text.len() as u64,
         (None, _) => 0,
     }
 }
 
-fn at_most(text: &str, what: &str) -> u64 {
-    (text.len() / what.len()) as u64
+fn max_occurrences(text: &str, pattern: &str) -> u64 {
+    (text.len() / pattern.len()) as u64
 }
 
-fn places(text: &str, what: &str) -> u64 {
-    text.matches(what).count() as u64
+fn count_occurrences(text: &str, pattern: &str) -> u64 {
+    text.matches(pattern).count() as u64
 }
 
-impl ScalarUDFImpl for Bounded {
+impl ScalarUDFImpl for LimitedUdf {
     fn name(&self) -> &str {
         self.inner.name()
     }
@@ -355,51 +377,54 @@ impl ScalarUDFImpl for Bounded {
         self.inner.signature()
     }
 
-    fn return_type(&self, given: &[DataType]) -> Result<DataType> {
-        self.inner.return_type(given)
+    fn return_type(&self, arg_types: &[DataType]) -> Result<DataType> {
+        self.inner.return_type(arg_types)
     }
 
     fn return_field_from_args(&self, args: ReturnFieldArgs) -> Result<FieldRef> {
         let field = self.inner.return_field_from_args(args)?;
-        match fields_of(field.data_type(), MAX_FIELDS) > MAX_FIELDS {
-            true => Err(Error::TooLarge { what: "a value has too many fields".to_owned(), limit: MAX_FIELDS, setting: "" }.inside()),
+        match count_fields(field.data_type(), MAX_FIELDS) > MAX_FIELDS {
+            true => {
+                Err(Error::TooLarge { description: "a value has too many fields".to_owned(), limit: MAX_FIELDS, setting: "" }
+                    .into_datafusion())
+            }
             false => Ok(field),
         }
     }
 
-    fn coerce_types(&self, given: &[DataType]) -> Result<Vec<DataType>> {
-        self.inner.coerce_types(given)
+    fn coerce_types(&self, arg_types: &[DataType]) -> Result<Vec<DataType>> {
+        self.inner.coerce_types(arg_types)
     }
 
     fn simplify(&self, args: Vec<Expr>, info: &SimplifyContext) -> Result<ExprSimplifyResult> {
-        match self.growth {
-            // `regexp_like` is an operator, and that may be LIKE.
-            Growth::Found => self.inner.simplify(args, info),
+        match self.cost_model {
+            // `regexp_like` simplifies to an operator, which may in turn become `LIKE`.
+            CostModel::RegexSearch => self.inner.simplify(args, info),
             _ => Ok(ExprSimplifyResult::Original(args)),
         }
     }
 
     fn invoke_with_args(&self, mut args: ScalarFunctionArgs) -> Result<ColumnarValue> {
-        // Many calls add up, on one batch or while constants are computed.
+        // Many calls can add up within one batch or during constant folding.
         stop::check_current()?;
-        let (bytes, limit) = self.bytes(&args)?;
-        if bytes > limit && self.growth == Growth::Search && args.number_rows > 1 {
-            return self.in_halves(&args);
+        let (cost, limit) = self.estimate_cost(&args)?;
+        if cost > limit && self.cost_model == CostModel::WorstCaseQuadratic && args.number_rows > 1 {
+            return self.invoke_in_halves(&args);
         }
-        if bytes > limit && matches!(self.growth, Growth::Pairs | Growth::Search) {
-            let message = format!("one call of {} might compare {bytes} pairs of letters or values, the limit is {limit}", self.name());
+        if cost > limit && matches!(self.cost_model, CostModel::Quadratic | CostModel::WorstCaseQuadratic) {
+            let message = format!("a call of {} could compare {cost} pairs of characters or values, the limit is {limit}", self.name());
             return Err(DataFusionError::Execution(message));
         }
-        if bytes > limit {
-            let message = format!("one call of {} might give {bytes} bytes, the limit is {limit}", self.name());
-            // As what it is also where another node hears of it.
+        if cost > limit {
+            let message = format!("a call of {} could return {cost} bytes, the limit is {limit}", self.name());
+            // This variant keeps its meaning when the error is sent to another node.
             return Err(DataFusionError::ResourcesExhausted(message));
         }
-        if self.growth == Growth::Characters {
-            args.args[1] = nothing_at_least(&args.args[1]);
+        if self.cost_model == CostModel::Pad {
+            args.args[1] = clamp_negative(&args.args[1]);
         }
-        match self.growth {
-            Growth::Matched | Growth::Found => matching::in_parts(&self.inner, args),
+        match self.cost_model {
+            CostModel::RegexReplace | CostModel::RegexSearch => matching::invoke_in_chunks(&self.inner, args),
             _ => self.inner.invoke_with_args(args),
         }
     }

@@ -1,7 +1,9 @@
-//! What DataFusion's planner makes of operators and literals: `a || b`, `a ~ b`, `[a, b]`, `{'a': b}`.
+//! Applies the function limits to operators and literals: `a || b`, `a ~ b`, `[a, b]` and
+//! `{'a': b}`.
 //!
-//! It calls functions by itself, which are bounded here like those that a statement names; a `||` of texts becomes one, and so does a `~`
-//! whose patterns come from rows.
+//! DataFusion's planner generates function calls for some of these without consulting the session,
+//! so they are wrapped here. String concatenation, and `~` with a non-constant pattern, are
+//! converted to limited functions.
 
 use std::sync::Arc;
 
@@ -24,128 +26,134 @@ use datafusion::logical_expr::{
 };
 use datafusion::optimizer::AnalyzerRule;
 
-use super::bound;
-use crate::expressions::{all_changed, changed};
+use super::limit_call;
+use crate::expressions::{rewrite_all_exprs, rewrite_node_exprs};
 
-/// Bounds them: literals while the plan is made, because their types may grow meanwhile; the others when types are agreed on.
+/// Expression planner and analyzer rule that applies the limits. Literals are limited during SQL
+/// planning, where their types may already grow; operators are limited after type coercion.
 #[derive(Debug)]
-pub(crate) struct BoundOperators;
+pub(crate) struct LimitOperators;
 
-impl AnalyzerRule for BoundOperators {
+impl AnalyzerRule for LimitOperators {
     fn name(&self) -> &str {
-        "bound_operators"
+        "limit_operators"
     }
 
     fn analyze(&self, plan: LogicalPlan, _config: &ConfigOptions) -> Result<LogicalPlan> {
-        all_changed(plan, |part| match part {
-            Expr::ScalarFunction(call) => bound(call),
+        rewrite_all_exprs(plan, |expr| match expr {
+            Expr::ScalarFunction(call) => limit_call(call),
             Expr::BinaryExpr(BinaryExpr { left, op: Operator::StringConcat, right }) => {
-                bound(ScalarFunction::new_udf(Arc::new(ScalarUDF::new_from_impl(Joined::new())), vec![*left, *right]))
+                limit_call(ScalarFunction::new_udf(Arc::new(ScalarUDF::new_from_impl(ConcatUdf::new())), vec![*left, *right]))
             }
             other => Transformed::no(other),
         })
     }
 }
 
-impl ExprPlanner for BoundOperators {
+impl ExprPlanner for LimitOperators {
     fn plan_array_literal(&self, values: Vec<Expr>, schema: &DFSchema) -> Result<PlannerResult<Vec<Expr>>> {
-        NestedFunctionPlanner.plan_array_literal(values, schema).map(planned)
+        NestedFunctionPlanner.plan_array_literal(values, schema).map(limit_planned_call)
     }
 
     fn plan_make_map(&self, pairs: Vec<Expr>) -> Result<PlannerResult<Vec<Expr>>> {
-        NestedFunctionPlanner.plan_make_map(pairs).map(planned)
+        NestedFunctionPlanner.plan_make_map(pairs).map(limit_planned_call)
     }
 
     fn plan_dictionary_literal(&self, pairs: RawDictionaryExpr, schema: &DFSchema) -> Result<PlannerResult<RawDictionaryExpr>> {
-        CoreFunctionPlanner::default().plan_dictionary_literal(pairs, schema).map(planned)
+        CoreFunctionPlanner::default().plan_dictionary_literal(pairs, schema).map(limit_planned_call)
     }
 
     fn plan_struct_literal(&self, values: Vec<Expr>, is_named: bool) -> Result<PlannerResult<Vec<Expr>>> {
-        CoreFunctionPlanner::default().plan_struct_literal(values, is_named).map(planned)
+        CoreFunctionPlanner::default().plan_struct_literal(values, is_named).map(limit_planned_call)
     }
 }
 
-fn planned<T>(result: PlannerResult<T>) -> PlannerResult<T> {
+fn limit_planned_call<T>(result: PlannerResult<T>) -> PlannerResult<T> {
     match result {
-        PlannerResult::Planned(Expr::ScalarFunction(call)) => PlannerResult::Planned(bound(call).data),
+        PlannerResult::Planned(Expr::ScalarFunction(call)) => PlannerResult::Planned(limit_call(call).data),
         other => other,
     }
 }
 
-/// The plan with a bounded function where patterns come from rows; all rules must have seen it, because they make such operators too.
-pub(crate) fn matched(plan: LogicalPlan) -> Result<LogicalPlan> {
-    let plan = plan.transform_up(|step| {
+/// Replaces `~` with a limited `regexp_like` where the pattern is not constant. Must run after
+/// optimization, which also generates such operators.
+pub(crate) fn limit_regex_operators(plan: LogicalPlan) -> Result<LogicalPlan> {
+    let plan = plan.transform_up(|plan_node| {
         let mut found = false;
-        step.apply_expressions(|expression| {
+        plan_node.apply_expressions(|expression| {
             found |= expression
-                .exists(|part| Ok(matches!(part, Expr::BinaryExpr(BinaryExpr { op, right, .. }) if is_match_by_row(*op, right))))?;
+                .exists(|expr| Ok(matches!(expr, Expr::BinaryExpr(BinaryExpr { op, right, .. }) if has_dynamic_pattern(*op, right))))?;
             Ok(if found { TreeNodeRecursion::Stop } else { TreeNodeRecursion::Continue })
         })?;
-        if found { changed(step, |expression| expression.transform_up(|part| Ok(called(part)))) } else { Ok(Transformed::no(step)) }
+        if found {
+            rewrite_node_exprs(plan_node, |expression| expression.transform_up(|expr| Ok(to_regexp_like(expr))))
+        } else {
+            Ok(Transformed::no(plan_node))
+        }
     })?;
     Ok(plan.data)
 }
 
-fn is_match_by_row(op: Operator, pattern: &Expr) -> bool {
+fn has_dynamic_pattern(op: Operator, pattern: &Expr) -> bool {
     use Operator::{RegexIMatch, RegexMatch, RegexNotIMatch, RegexNotMatch};
     matches!(op, RegexMatch | RegexIMatch | RegexNotMatch | RegexNotIMatch) && pattern.as_literal().is_none()
 }
 
-fn called(part: Expr) -> Transformed<Expr> {
-    match part {
-        Expr::BinaryExpr(BinaryExpr { left, op, right }) if is_match_by_row(op, &right) => {
+fn to_regexp_like(expr: Expr) -> Transformed<Expr> {
+    match expr {
+        Expr::BinaryExpr(BinaryExpr { left, op, right }) if has_dynamic_pattern(op, &right) => {
             let flags = matches!(op, Operator::RegexIMatch | Operator::RegexNotIMatch).then(|| lit("i"));
             let args = [*left, *right].into_iter().chain(flags).collect();
-            let like = bound(ScalarFunction::new_udf(regexp_like(), args));
+            let like = limit_call(ScalarFunction::new_udf(regexp_like(), args));
             if matches!(op, Operator::RegexNotMatch | Operator::RegexNotIMatch) { like.update_data(not) } else { like }
         }
         other => Transformed::no(other),
     }
 }
 
-/// Gives a session the function; the rest comes with [`BoundOperators`].
+/// Registers the concatenation function that [`LimitOperators`] inserts.
 pub(crate) fn register(session: &mut SessionState) {
-    session.register_udf(Arc::new(ScalarUDF::new_from_impl(Joined::new()))).expect("a session takes functions");
+    session.register_udf(Arc::new(ScalarUDF::new_from_impl(ConcatUdf::new()))).expect("registering a function cannot fail");
 }
 
-/// The name of [`Joined`].
-pub(crate) const JOINED: &str = "||";
+/// Name of [`ConcatUdf`].
+pub(crate) const CONCAT_NAME: &str = "||";
 
-/// `a || b` of texts.
+/// String concatenation (`a || b`) as a scalar function.
 #[derive(Debug, PartialEq, Eq, Hash)]
-struct Joined {
+struct ConcatUdf {
     signature: Signature,
 }
 
-impl Joined {
-    fn new() -> Joined {
-        Joined { signature: Signature::any(2, Volatility::Immutable) }
+impl ConcatUdf {
+    fn new() -> ConcatUdf {
+        ConcatUdf { signature: Signature::any(2, Volatility::Immutable) }
     }
 }
 
-impl ScalarUDFImpl for Joined {
+impl ScalarUDFImpl for ConcatUdf {
     fn name(&self) -> &str {
-        JOINED
+        CONCAT_NAME
     }
 
     fn signature(&self) -> &Signature {
         &self.signature
     }
 
-    fn return_type(&self, given: &[DataType]) -> Result<DataType> {
-        Ok(match (&given[0], &given[1]) {
+    fn return_type(&self, arg_types: &[DataType]) -> Result<DataType> {
+        Ok(match (&arg_types[0], &arg_types[1]) {
             (DataType::FixedSizeBinary(a), DataType::FixedSizeBinary(b)) => DataType::FixedSizeBinary(a + b),
-            (both, _) => both.clone(),
+            (common_type, _) => common_type.clone(),
         })
     }
 
     fn return_field_from_args(&self, args: ReturnFieldArgs) -> Result<FieldRef> {
         let [a, b] = [0, 1].map(|i| &args.arg_fields[i]);
-        let kind = self.return_type(&[a.data_type().clone(), b.data_type().clone()])?;
-        Ok(Arc::new(Field::new(JOINED, kind, a.is_nullable() || b.is_nullable())))
+        let data_type = self.return_type(&[a.data_type().clone(), b.data_type().clone()])?;
+        Ok(Arc::new(Field::new(CONCAT_NAME, data_type, a.is_nullable() || b.is_nullable())))
     }
 
     fn invoke_with_args(&self, args: ScalarFunctionArgs) -> Result<ColumnarValue> {
-        make_scalar_function(|both| Ok(concat_elements_dyn(&both[0], &both[1])?), vec![])(&args.args)
+        make_scalar_function(|arrays| Ok(concat_elements_dyn(&arrays[0], &arrays[1])?), vec![])(&args.args)
     }
 }

@@ -1,7 +1,8 @@
-//! `approx_percentile_cont` and `approx_percentile_cont_with_weight` with a bound for the centroids that a statement asks for.
+//! Limits the number of centroids in `approx_percentile_cont` and
+//! `approx_percentile_cont_with_weight`.
 //!
-//! DataFusion's make room for all of them with the first value, and ask no memory pool (datafusion-functions-aggregate-common 55.2,
-//! `TDigest`).
+//! DataFusion allocates all centroids on the first value, without consulting the memory pool
+//! (datafusion-functions-aggregate-common 55.2, `TDigest`).
 
 use std::sync::Arc;
 
@@ -14,38 +15,38 @@ use datafusion::logical_expr::function::{AccumulatorArgs, StateFieldsArgs};
 use datafusion::logical_expr::{Accumulator, AggregateUDF, AggregateUDFImpl, ColumnarValue, Documentation, Signature};
 use datafusion::physical_expr::PhysicalExpr;
 
-/// Centroids that one value of a percentile is made from: a hundred are usual.
+/// Maximum number of centroids per digest. A typical digest has 100.
 const MAX_CENTROIDS: u64 = 10_000;
 
-/// The functions, and which of their arguments says how many there are.
-const BOUNDED: [(&str, usize); 2] = [("approx_percentile_cont", 2), ("approx_percentile_cont_with_weight", 3)];
+/// The limited functions, each with the index of its centroid count argument.
+const LIMITED_FUNCTIONS: [(&str, usize); 2] = [("approx_percentile_cont", 2), ("approx_percentile_cont_with_weight", 3)];
 
-/// Puts them in the place of DataFusion's.
+/// Replaces DataFusion's approximate percentile functions with limited versions.
 pub(crate) fn register(session: &mut SessionState) {
-    for (name, centroids_at) in BOUNDED {
-        let inner = session.udaf(name).expect("DataFusion has percentiles");
-        let bounded = AggregateUDF::new_from_impl(Percentile { inner, centroids_at });
-        session.register_udaf(Arc::new(bounded)).expect("a session takes functions");
+    for (name, centroids_index) in LIMITED_FUNCTIONS {
+        let inner = session.udaf(name).expect("built-in function should be registered");
+        let limited = AggregateUDF::new_from_impl(LimitedPercentileUdaf { inner, centroids_index });
+        session.register_udaf(Arc::new(limited)).expect("registering a function cannot fail");
     }
 }
 
 #[derive(Debug, PartialEq, Eq, Hash)]
-struct Percentile {
+struct LimitedPercentileUdaf {
     inner: Arc<AggregateUDF>,
-    centroids_at: usize,
+    centroids_index: usize,
 }
 
-/// The number that an argument is without any row.
-fn constant(argument: &Arc<dyn PhysicalExpr>) -> Option<u64> {
-    let nothing = RecordBatch::new_empty(Arc::new(Schema::empty()));
-    let ColumnarValue::Scalar(value) = argument.evaluate(&nothing).ok()? else { return None };
+/// Evaluates a constant argument to an unsigned integer.
+fn constant_u64(argument: &Arc<dyn PhysicalExpr>) -> Option<u64> {
+    let empty_batch = RecordBatch::new_empty(Arc::new(Schema::empty()));
+    let ColumnarValue::Scalar(value) = argument.evaluate(&empty_batch).ok()? else { return None };
     match value.cast_to(&DataType::UInt64).ok()? {
         ScalarValue::UInt64(number) => number,
         _ => None,
     }
 }
 
-impl AggregateUDFImpl for Percentile {
+impl AggregateUDFImpl for LimitedPercentileUdaf {
     fn name(&self) -> &str {
         self.inner.name()
     }
@@ -58,15 +59,15 @@ impl AggregateUDFImpl for Percentile {
         self.inner.signature()
     }
 
-    fn return_type(&self, given: &[DataType]) -> Result<DataType> {
-        self.inner.return_type(given)
+    fn return_type(&self, arg_types: &[DataType]) -> Result<DataType> {
+        self.inner.return_type(arg_types)
     }
 
     fn accumulator(&self, args: AccumulatorArgs<'_>) -> Result<Box<dyn Accumulator>> {
-        // What is no such number DataFusion refuses.
-        match args.exprs.get(self.centroids_at).and_then(constant) {
+        // DataFusion itself rejects an argument that is not a constant integer.
+        match args.exprs.get(self.centroids_index).and_then(constant_u64) {
             Some(centroids) if centroids > MAX_CENTROIDS => {
-                let message = format!("{} would keep {centroids} centroids, the limit is {MAX_CENTROIDS}", self.name());
+                let message = format!("too many centroids: {} requested {centroids}, the limit is {MAX_CENTROIDS}", self.name());
                 Err(DataFusionError::Execution(message))
             }
             _ => self.inner.accumulator(args),

@@ -1,5 +1,6 @@
-//! `time_bucket(interval, time[, origin])`: `date_bin` under the name and with the interval spellings that people from
-//! other time-series databases type: `'5m'`, `'1h30m'`, `'60.000s'`, `'5 minutes'`, or an `INTERVAL`.
+//! `time_bucket(interval, time[, origin])`: `date_bin` with the name and interval syntax of other
+//! time-series databases. The interval may be `'5m'`, `'1h30m'`, `'60.000s'`, `'5 minutes'` or an
+//! `INTERVAL`.
 
 use std::sync::Arc;
 
@@ -14,7 +15,7 @@ use datafusion::logical_expr::sort_properties::{ExprProperties, SortProperties};
 use datafusion::logical_expr::{ColumnarValue, ScalarFunctionArgs, ScalarUDF, ScalarUDFImpl, Signature, Volatility};
 use model::Timestamp;
 
-/// The function.
+/// The `time_bucket` scalar function.
 #[derive(Debug, PartialEq, Eq, Hash)]
 pub(crate) struct TimeBucket {
     signature: Signature,
@@ -27,10 +28,10 @@ impl TimeBucket {
     }
 }
 
-/// Lets a session use it.
+/// Registers `time_bucket`.
 pub(crate) fn register(session: &mut SessionState) {
     let bucket = Arc::new(ScalarUDF::new_from_impl(TimeBucket::new()));
-    session.register_udf(bucket).expect("a session takes functions");
+    session.register_udf(bucket).expect("registering a function cannot fail");
 }
 
 const INTERVAL: DataType = DataType::Interval(IntervalUnit::MonthDayNano);
@@ -44,71 +45,80 @@ impl ScalarUDFImpl for TimeBucket {
         &self.signature
     }
 
-    fn coerce_types(&self, given: &[DataType]) -> Result<Vec<DataType>> {
-        if !(2..=3).contains(&given.len()) {
-            return plan_err!("time_bucket takes an interval, a time and perhaps an origin: time_bucket('5m', time)");
+    fn coerce_types(&self, arg_types: &[DataType]) -> Result<Vec<DataType>> {
+        if !(2..=3).contains(&arg_types.len()) {
+            return plan_err!("time_bucket requires an interval, a timestamp and an optional origin, as in time_bucket('5m', time)");
         }
-        let interval = match &given[0] {
-            // A parameter has no type yet when the plan is made.
+        let interval = match &arg_types[0] {
+            // A query parameter has no type yet during planning.
             DataType::Utf8 | DataType::Utf8View | DataType::LargeUtf8 | DataType::Null => DataType::Utf8,
             DataType::Interval(_) => INTERVAL,
-            other => return plan_err!("time_bucket takes an interval first, such as '5m' or INTERVAL '5 minutes', not {other}"),
+            other => {
+                return plan_err!(
+                    "the first argument of time_bucket must be an interval, such as '5m' or INTERVAL '5 minutes', got {other}"
+                );
+            }
         };
-        let time = match &given[1] {
-            DataType::Timestamp(_, _) => given[1].clone(),
+        let time = match &arg_types[1] {
+            DataType::Timestamp(_, _) => arg_types[1].clone(),
             DataType::Date32 | DataType::Date64 | DataType::Utf8 | DataType::Utf8View | DataType::LargeUtf8 | DataType::Null => {
                 DataType::Timestamp(TimeUnit::Nanosecond, None)
             }
-            other => return plan_err!("time_bucket takes a time second, not {other}"),
+            other => return plan_err!("the second argument of time_bucket must be a timestamp, got {other}"),
         };
-        // An instant, whatever zone the time is shown in.
+        // The origin is an absolute point in time, regardless of the zone of the time argument.
         let origin = DataType::Timestamp(TimeUnit::Nanosecond, None);
-        Ok([interval, time, origin].into_iter().take(given.len()).collect())
+        Ok([interval, time, origin].into_iter().take(arg_types.len()).collect())
     }
 
-    fn return_type(&self, given: &[DataType]) -> Result<DataType> {
-        Ok(given[1].clone())
+    fn return_type(&self, arg_types: &[DataType]) -> Result<DataType> {
+        Ok(arg_types[1].clone())
     }
 
     fn invoke_with_args(&self, mut args: ScalarFunctionArgs) -> Result<ColumnarValue> {
         let interval = match &args.args[0] {
-            ColumnarValue::Scalar(ScalarValue::Utf8(Some(text))) => ScalarValue::IntervalMonthDayNano(Some(interval(text)?)),
-            ColumnarValue::Scalar(ScalarValue::IntervalMonthDayNano(Some(interval))) if !is_forward(*interval) => {
-                return exec_err!("the interval of time_bucket must be longer than nothing");
+            ColumnarValue::Scalar(ScalarValue::Utf8(Some(text))) => ScalarValue::IntervalMonthDayNano(Some(parse_interval(text)?)),
+            ColumnarValue::Scalar(ScalarValue::IntervalMonthDayNano(Some(interval))) if !is_positive(*interval) => {
+                return exec_err!("the interval of time_bucket must be positive");
             }
             ColumnarValue::Scalar(interval @ ScalarValue::IntervalMonthDayNano(Some(_))) => interval.clone(),
             ColumnarValue::Scalar(_) => return Ok(ColumnarValue::Scalar(ScalarValue::try_from(args.return_field.data_type())?)),
-            ColumnarValue::Array(_) => return plan_err!("time_bucket takes one interval for all rows"),
+            ColumnarValue::Array(_) => return plan_err!("the interval of time_bucket must be a constant"),
         };
         if let (ScalarValue::IntervalMonthDayNano(Some(interval)), [_, ColumnarValue::Array(times)]) = (&interval, &args.args[..])
-            && let Some(buckets) = buckets(*interval, times)
+            && let Some(buckets) = compute_buckets(*interval, times)
         {
             return Ok(ColumnarValue::Array(buckets));
         }
         args.args[0] = ColumnarValue::Scalar(interval);
-        // `date_bin` gives NULL where a time is further from the origin than 64 bits can tell.
-        let times = args.args.get(2).map(|_| nulls(&args.args[1]));
+        // `date_bin` returns NULL if the distance from the origin overflows 64 bits.
+        let input_nulls = args.args.get(2).map(|_| null_count(&args.args[1]));
         let buckets = self.date_bin.inner().invoke_with_args(args)?;
-        match times {
-            Some(before) if nulls(&buckets) > before => exec_err!("the origin of time_bucket is more than 292 years away"),
+        match input_nulls {
+            Some(before) if null_count(&buckets) > before => {
+                exec_err!("the origin of time_bucket is more than 292 years from the timestamp")
+            }
             _ => Ok(buckets),
         }
     }
 
-    // Buckets rise with time, so rows in order of time are in order of bucket and GROUP BY need not sort or hash.
+    // The function is monotonic in time, so `GROUP BY` on time-ordered input needs neither a sort
+    // nor a hash table.
     fn output_ordering(&self, input: &[ExprProperties]) -> Result<SortProperties> {
-        let one = |p: Option<&ExprProperties>| p.is_none_or(|p| p.sort_properties == SortProperties::Singleton);
-        match one(input.first()) && one(input.get(2)) {
+        let is_constant = |p: Option<&ExprProperties>| p.is_none_or(|p| p.sort_properties == SortProperties::Singleton);
+        match is_constant(input.first()) && is_constant(input.get(2)) {
             true => Ok(input[1].sort_properties),
             false => Ok(SortProperties::Unordered),
         }
     }
 }
 
-/// What `date_bin` gives, which divides for each row. Rows come mostly in order of time, so here only those are divided that leave the
-/// bucket of the row before. `None` where that is `date_bin`'s: calendar months, times that are not in nanoseconds, errors, and
-/// times whose bucket begins before the first of all.
-fn buckets(interval: IntervalMonthDayNano, times: &ArrayRef) -> Option<ArrayRef> {
+/// Fast path for `date_bin`, which divides once per row. Rows are mostly in time order, so this
+/// divides only when a row leaves the previous row's bucket.
+///
+/// Returns `None` to fall back to `date_bin` for calendar months, non-nanosecond timestamps,
+/// invalid intervals, and buckets that start before the minimum timestamp.
+fn compute_buckets(interval: IntervalMonthDayNano, times: &ArrayRef) -> Option<ArrayRef> {
     let times = times.as_primitive_opt::<TimestampNanosecondType>()?;
     let days = i64::from(interval.days).checked_mul(Timestamp::DAY)?;
     let width = days.checked_add(interval.nanoseconds).filter(|&width| interval.months == 0 && width > 0)?;
@@ -125,48 +135,49 @@ fn buckets(interval: IntervalMonthDayNano, times: &ArrayRef) -> Option<ArrayRef>
     Some(Arc::new(starts.with_data_type(times.data_type().clone())))
 }
 
-fn nulls(values: &ColumnarValue) -> usize {
+fn null_count(values: &ColumnarValue) -> usize {
     match values {
         ColumnarValue::Array(values) => values.null_count(),
         ColumnarValue::Scalar(value) => usize::from(value.is_null()),
     }
 }
 
-fn is_forward(interval: IntervalMonthDayNano) -> bool {
+fn is_positive(interval: IntervalMonthDayNano) -> bool {
     let nanoseconds = i128::from(interval.days) * i128::from(Timestamp::DAY) + i128::from(interval.nanoseconds);
     interval.months >= 0 && nanoseconds >= 0 && (interval.months, nanoseconds) != (0, 0)
 }
 
-/// `5m`, `1h30m`, `60.000s`, and `1M` for a month as Grafana means it; anything else as PostgreSQL's intervals.
-fn interval(text: &str) -> Result<IntervalMonthDayNano> {
-    // A bare number has no unit; PostgreSQL would take it for seconds, Arrow for months.
-    // Nor has a part of a month a length; Arrow would take it for minutes.
-    let bare = text.trim().trim_end_matches('M').parse::<f64>().is_ok();
+/// Parses `5m`, `1h30m`, `60.000s`, Grafana's `1M` (one month), or PostgreSQL interval syntax.
+fn parse_interval(text: &str) -> Result<IntervalMonthDayNano> {
+    // Reject a number without a unit, which PostgreSQL reads as seconds and Arrow as months. Also
+    // reject fractional months, which have no fixed length and which Arrow would read as minutes.
+    let is_bare_number = text.trim().trim_end_matches('M').parse::<f64>().is_ok();
     let months = text.trim().strip_suffix('M').and_then(|number| number.parse().ok());
     let months = months.map(|months| IntervalMonthDayNano::new(months, 0, 0));
-    let parsed = months.or_else(|| compact(text)).or_else(|| parse_interval_month_day_nano(text).ok().filter(|_| !bare));
+    let parsed =
+        months.or_else(|| parse_compact_interval(text)).or_else(|| parse_interval_month_day_nano(text).ok().filter(|_| !is_bare_number));
     match parsed {
-        Some(i) if !is_forward(i) => {
-            exec_err!("the interval '{text}' must be longer than nothing")
+        Some(i) if !is_positive(i) => {
+            exec_err!("interval '{text}' must be positive")
         }
         Some(i) => Ok(i),
-        None => exec_err!("'{text}' is no interval: write it as '5m', '1h30m' or '5 minutes'"),
+        None => exec_err!("invalid interval '{text}'; write it as '5m', '1h30m' or '5 minutes'"),
     }
 }
 
-/// The nanoseconds of a span such as `90d` or `1h30m`; longer than nothing.
-pub(crate) fn nanoseconds(text: &str) -> Option<i64> {
-    compact(text).map(|i| i.nanoseconds)
+/// Parses a positive duration such as `90d` or `1h30m` into nanoseconds.
+pub(crate) fn parse_duration_nanos(text: &str) -> Option<i64> {
+    parse_compact_interval(text).map(|i| i.nanoseconds)
 }
 
-fn compact(text: &str) -> Option<IntervalMonthDayNano> {
+fn parse_compact_interval(text: &str) -> Option<IntervalMonthDayNano> {
     let mut rest = text.trim();
     let mut nanoseconds: i128 = 0;
     while !rest.is_empty() {
-        let number = rest.len() - rest.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.').len();
-        let (digits, tail) = rest.split_at(number);
-        let letters = tail.len() - tail.trim_start_matches(char::is_alphabetic).len();
-        let (unit, tail) = tail.split_at(letters);
+        let number_len = rest.len() - rest.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.').len();
+        let (digits, tail) = rest.split_at(number_len);
+        let unit_len = tail.len() - tail.trim_start_matches(char::is_alphabetic).len();
+        let (unit, tail) = tail.split_at(unit_len);
         let unit: i128 = match unit {
             "ns" => 1,
             "us" | "µs" => 1_000,
@@ -178,11 +189,11 @@ fn compact(text: &str) -> Option<IntervalMonthDayNano> {
             "w" => 7 * 86_400_000_000_000,
             _ => return None,
         };
-        let (whole, fraction) = digits.split_once('.').unwrap_or((digits, ""));
-        if whole.is_empty() || whole.len() > 18 || fraction.len() > 18 || fraction.contains('.') {
+        let (integer, fraction) = digits.split_once('.').unwrap_or((digits, ""));
+        if integer.is_empty() || integer.len() > 18 || fraction.len() > 18 || fraction.contains('.') {
             return None;
         }
-        nanoseconds += whole.parse::<i128>().ok()? * unit;
+        nanoseconds += integer.parse::<i128>().ok()? * unit;
         if !fraction.is_empty() {
             nanoseconds += fraction.parse::<i128>().ok()? * unit / 10i128.pow(fraction.len() as u32);
         }
@@ -200,10 +211,10 @@ mod tests {
 
     use super::*;
 
-    /// What a function gives for `every` and the times.
-    fn ask(function: &dyn ScalarUDFImpl, every: IntervalMonthDayNano, times: &ArrayRef) -> ArrayRef {
+    /// Invokes `function` with the interval `every` on `times`.
+    fn invoke(function: &dyn ScalarUDFImpl, every: IntervalMonthDayNano, times: &ArrayRef) -> ArrayRef {
         let every = ScalarValue::IntervalMonthDayNano(Some(every));
-        let field = |name: &str, of: &DataType| Arc::new(Field::new(name, of.clone(), true));
+        let field = |name: &str, data_type: &DataType| Arc::new(Field::new(name, data_type.clone(), true));
         let args = ScalarFunctionArgs {
             arg_fields: vec![field("every", &every.data_type()), field("time", times.data_type())],
             args: vec![ColumnarValue::Scalar(every), ColumnarValue::Array(times.clone())],
@@ -214,19 +225,19 @@ mod tests {
         function.invoke_with_args(args).unwrap().into_array(times.len()).unwrap()
     }
 
-    /// Times that follow each other, go back, or are the first and last of all.
+    /// Generates runs of nearby timestamps, including ones at both ends of the range.
     fn any_times() -> impl Strategy<Value = Vec<Option<i64>>> {
         let from = prop_oneof![Just(i64::MIN), Just(-50i64), Just(0i64), Just(i64::MAX - 100), any::<i64>()];
-        let stretch = (from, prop::collection::vec(prop::option::weighted(0.9, 0i64..100), 0..30));
-        let stretches = prop::collection::vec(stretch, 0..4);
-        stretches.prop_map(|all| {
-            all.into_iter().flat_map(|(from, steps)| steps.into_iter().map(move |s| Some(from.saturating_add(s?)))).collect()
+        let run = (from, prop::collection::vec(prop::option::weighted(0.9, 0i64..100), 0..30));
+        let runs = prop::collection::vec(run, 0..4);
+        runs.prop_map(|all| {
+            all.into_iter().flat_map(|(from, offsets)| offsets.into_iter().map(move |s| Some(from.saturating_add(s?)))).collect()
         })
     }
 
     proptest! {
         #[test]
-        fn buckets_are_those_of_date_bin(
+        fn buckets_match_date_bin(
             times in any_times(),
             (months, days, nanoseconds) in prop_oneof![
                 (Just(0i32), Just(0i32), 1i64..60),
@@ -237,12 +248,12 @@ mod tests {
         ) {
             let times: ArrayRef = Arc::new(TimestampNanosecondArray::from(times).with_timezone_opt(zone));
             let every = IntervalMonthDayNano::new(months, days, nanoseconds);
-            prop_assert_eq!(&ask(&TimeBucket::new(), every, &times), &ask(date_bin().inner().as_ref(), every, &times));
+            prop_assert_eq!(&invoke(&TimeBucket::new(), every, &times), &invoke(date_bin().inner().as_ref(), every, &times));
         }
     }
 
     #[test]
-    fn intervals_are_read_in_the_spellings_people_use() {
+    fn parses_common_interval_formats() {
         let second = 1_000_000_000;
         for (text, nanoseconds) in [
             ("5m", 300 * second),
@@ -254,16 +265,16 @@ mod tests {
             ("2w", 14 * 86_400 * second),
             ("5 minutes", 300 * second),
         ] {
-            assert_eq!(interval(text).unwrap(), IntervalMonthDayNano::new(0, 0, nanoseconds), "{text}");
+            assert_eq!(parse_interval(text).unwrap(), IntervalMonthDayNano::new(0, 0, nanoseconds), "{text}");
         }
-        assert_eq!(interval("1 month").unwrap(), IntervalMonthDayNano::new(1, 0, 0));
+        assert_eq!(parse_interval("1 month").unwrap(), IntervalMonthDayNano::new(1, 0, 0));
     }
 
     #[test]
-    fn what_is_no_interval_says_how_to_write_one() {
+    fn invalid_interval_error_shows_valid_formats() {
         for text in ["", "m", "5", "5x", "-5m", "1..5s", "0s", "99999999999999999999s"] {
-            assert!(interval(text).is_err(), "{text}");
+            assert!(parse_interval(text).is_err(), "{text}");
         }
-        assert!(interval("five").unwrap_err().to_string().contains("write it as"));
+        assert!(parse_interval("five").unwrap_err().to_string().contains("write it as"));
     }
 }

@@ -1,4 +1,5 @@
-//! Functions that give what they get. DataFusion does not look into them, and they may look at the values on their way.
+//! Identity functions. They are opaque to DataFusion's optimizer and may inspect the values that
+//! pass through them.
 
 use std::fmt::Debug;
 use std::hash::Hash;
@@ -10,38 +11,38 @@ use datafusion::execution::FunctionRegistry;
 use datafusion::execution::session_state::SessionState;
 use datafusion::logical_expr::{ColumnarValue, Expr, ReturnFieldArgs, ScalarFunctionArgs, ScalarUDF, ScalarUDFImpl, Signature, Volatility};
 
-/// One such function.
-pub(crate) trait Unchanged: Debug + Eq + Hash + Send + Sync + Sized + 'static {
-    /// Its name in plans; no statement can spell it without quotes.
+/// A scalar function that returns its argument unchanged.
+pub(crate) trait IdentityFunction: Debug + Eq + Hash + Send + Sync + Sized + 'static {
+    /// Name in plans. It cannot be written in SQL without quotes.
     const NAME: &str;
 
-    /// Whether these values may pass.
-    fn look(&self, _values: &ColumnarValue) -> Result<()> {
+    /// Inspects the values. An error fails the query.
+    fn inspect(&self, _values: &ColumnarValue) -> Result<()> {
         Ok(())
     }
 
-    /// Gives it to a session.
+    /// Registers the function in a session.
     fn register(self, session: &mut SessionState) {
-        session.register_udf(Arc::new(function(self))).expect("a session takes functions");
+        session.register_udf(Arc::new(to_udf(self))).expect("registering a function cannot fail");
     }
 
-    /// Its call.
-    fn of(self, value: Expr) -> Expr {
-        function(self).call(vec![value])
+    /// Wraps `value` in a call of the function.
+    fn wrap(self, value: Expr) -> Expr {
+        to_udf(self).call(vec![value])
     }
 }
 
-fn function(which: impl Unchanged) -> ScalarUDF {
-    ScalarUDF::new_from_impl(Function { which, signature: Signature::any(1, Volatility::Immutable) })
+fn to_udf(inner: impl IdentityFunction) -> ScalarUDF {
+    ScalarUDF::new_from_impl(IdentityUdf { inner, signature: Signature::any(1, Volatility::Immutable) })
 }
 
 #[derive(Debug, PartialEq, Eq, Hash)]
-struct Function<U> {
-    which: U,
+struct IdentityUdf<U> {
+    inner: U,
     signature: Signature,
 }
 
-impl<U: Unchanged> ScalarUDFImpl for Function<U> {
+impl<U: IdentityFunction> ScalarUDFImpl for IdentityUdf<U> {
     fn name(&self) -> &str {
         U::NAME
     }
@@ -50,16 +51,16 @@ impl<U: Unchanged> ScalarUDFImpl for Function<U> {
         &self.signature
     }
 
-    fn return_type(&self, given: &[DataType]) -> Result<DataType> {
-        Ok(given[0].clone())
+    fn return_type(&self, arg_types: &[DataType]) -> Result<DataType> {
+        Ok(arg_types[0].clone())
     }
 
-    fn return_field_from_args(&self, given: ReturnFieldArgs) -> Result<FieldRef> {
-        Ok(given.arg_fields[0].clone())
+    fn return_field_from_args(&self, args: ReturnFieldArgs) -> Result<FieldRef> {
+        Ok(args.arg_fields[0].clone())
     }
 
     fn invoke_with_args(&self, mut args: ScalarFunctionArgs) -> Result<ColumnarValue> {
-        self.which.look(&args.args[0])?;
+        self.inner.inspect(&args.args[0])?;
         Ok(args.args.swap_remove(0))
     }
 }

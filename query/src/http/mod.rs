@@ -1,4 +1,5 @@
-//! The doors `/sql` and `/api/v3/query_sql`: a request becomes a question, an answer becomes bytes, an error becomes a status.
+//! HTTP handlers for `/sql` and `/api/v3/query_sql`. They parse the request, run the query, encode
+//! the result and map errors to status codes.
 
 mod asked;
 mod sent;
@@ -15,115 +16,122 @@ use model::ErrorKind;
 use model::schema::DEFAULT_DATABASE;
 use serde_json::json;
 
-use self::asked::{Asked, Bad, read, utf8};
-use self::sent::{large, little};
+use self::asked::{RequestError, SqlParams, decode_utf8, read_body};
+use self::sent::{large_response, small_response};
 use crate::engine::{Engine, RunOptions};
 use crate::error::Error;
 
 const QUERY_ID: HeaderName = HeaderName::from_static("alluvium-query-id");
-/// The status of a killed query: Prometheus has it for queries that were cancelled, gRPC's gateways for `CANCELLED`. Clients that send the
-/// same again after a 5xx would undo the kill.
+/// Status of a killed query. Prometheus uses 499 for cancelled queries, and gRPC gateways use it
+/// for `CANCELLED`. A 5xx status would make clients retry, which would undo the kill.
 const KILLED: u16 = 499;
 
-/// The routes of this crate.
+/// Returns the router for the SQL endpoints.
 pub fn router(engine: Arc<Engine>) -> Router {
     Router::new()
-        .route("/sql", get(sql).post(sql).fallback(other_method))
-        .route("/api/v3/query_sql", get(query_sql).post(query_sql).fallback(other_method))
+        .route("/sql", get(handle_sql).post(handle_sql).fallback(method_not_allowed))
+        .route("/api/v3/query_sql", get(handle_query_sql).post(handle_query_sql).fallback(method_not_allowed))
         .with_state(engine)
 }
 
-async fn other_method(headers: HeaderMap) -> Response {
-    let message = "send SQL with POST, or a question with GET";
+async fn method_not_allowed(headers: HeaderMap) -> Response {
+    let message = "method not allowed: use POST for any statement, or GET for a read-only query";
     let mut response = error_response(StatusCode::METHOD_NOT_ALLOWED, message, None, request_id(&headers));
     response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, POST"));
     response
 }
 
-/// `GET /sql?q=`, `POST /sql` with the statement as body, whatever its content type.
-async fn sql(State(engine): State<Arc<Engine>>, RawQuery(query): RawQuery, request: Request) -> Response {
-    let (head, body) = request.into_parts();
-    let asked = async {
-        let mut asked = Asked::default();
-        asked.pairs(query.unwrap_or_default().as_bytes())?;
-        let body = read(&engine, &head.headers, body).await?;
-        // curl sends a form by default; a statement never begins with `q=`.
+/// Handles `GET /sql?q=` and `POST /sql`. The body is the statement, whatever its content type.
+async fn handle_sql(State(engine): State<Arc<Engine>>, RawQuery(query): RawQuery, request: Request) -> Response {
+    let (request_parts, body) = request.into_parts();
+    let params = async {
+        let mut params = SqlParams::default();
+        params.parse_form(query.unwrap_or_default().as_bytes())?;
+        let body = read_body(&engine, &request_parts.headers, body).await?;
+        // curl labels any body as a form by default, so check the content: no statement starts with
+        // `q=`.
         if body.starts_with(b"q=") {
-            asked.pairs(&body)?;
+            params.parse_form(&body)?;
         } else if !body.is_empty() {
-            asked.sql = Some(utf8(&body)?);
+            params.sql = Some(decode_utf8(&body)?);
         }
-        Ok(asked)
+        Ok(params)
     };
-    answer(&engine, &head, asked.await).await
+    respond(&engine, &request_parts, params.await).await
 }
 
-/// InfluxDB 3's door: parameters in the query string, a JSON body or a form.
-async fn query_sql(State(engine): State<Arc<Engine>>, RawQuery(query): RawQuery, request: Request) -> Response {
-    let (head, body) = request.into_parts();
-    let asked = async {
-        let mut asked = Asked::default();
-        asked.pairs(query.unwrap_or_default().as_bytes())?;
-        let body = read(&engine, &head.headers, body).await?;
-        let kind = head.headers.get(CONTENT_TYPE).and_then(|v| v.to_str().ok()).unwrap_or("");
-        if kind.starts_with("application/x-www-form-urlencoded") && !body.trim_ascii_start().starts_with(b"{") {
-            asked.pairs(&body)?;
+/// Handles InfluxDB 3's endpoint, which takes parameters in the query string, a JSON body or a
+/// form.
+async fn handle_query_sql(State(engine): State<Arc<Engine>>, RawQuery(query): RawQuery, request: Request) -> Response {
+    let (request_parts, body) = request.into_parts();
+    let params = async {
+        let mut params = SqlParams::default();
+        params.parse_form(query.unwrap_or_default().as_bytes())?;
+        let body = read_body(&engine, &request_parts.headers, body).await?;
+        let content_type = request_parts.headers.get(CONTENT_TYPE).and_then(|v| v.to_str().ok()).unwrap_or("");
+        if content_type.starts_with("application/x-www-form-urlencoded") && !body.trim_ascii_start().starts_with(b"{") {
+            params.parse_form(&body)?;
         } else if !body.is_empty() {
-            asked.json(&body)?;
+            params.parse_json(&body)?;
         }
-        Ok(asked)
+        Ok(params)
     };
-    answer(&engine, &head, asked.await).await
+    respond(&engine, &request_parts, params.await).await
 }
 
-/// The number that the listener gave the request; empty where none did.
+/// Returns the request id that the listener assigned, or an empty string.
 fn request_id(headers: &HeaderMap) -> &str {
     headers.get("x-request-id").and_then(|v| v.to_str().ok()).unwrap_or_default()
 }
 
-/// Runs what was asked and sends its first bytes, or its error.
-async fn answer(engine: &Engine, head: &http::request::Parts, asked: Result<Asked, Bad>) -> Response {
-    let error_id = request_id(&head.headers);
-    match begin(engine, head, asked).await {
+/// Runs the query and returns the response, or an error response if it fails before the first
+/// bytes.
+async fn respond(engine: &Engine, request_parts: &http::request::Parts, params: Result<SqlParams, RequestError>) -> Response {
+    let error_id = request_id(&request_parts.headers);
+    match run_query(engine, request_parts, params).await {
         Ok(response) => response,
-        Err(Failed::Bad(Bad(status, message))) => error_response(status, &message, None, error_id),
-        Err(Failed::Query(e)) => query_error(&e, error_id),
+        Err(HandlerError::Request(RequestError(status, message))) => error_response(status, &message, None, error_id),
+        Err(HandlerError::Query(e)) => query_error(&e, error_id),
     }
 }
 
-enum Failed {
-    Bad(Bad),
+enum HandlerError {
+    Request(RequestError),
     Query(Error),
 }
 
-impl From<Bad> for Failed {
-    fn from(bad: Bad) -> Failed {
-        Failed::Bad(bad)
+impl From<RequestError> for HandlerError {
+    fn from(error: RequestError) -> HandlerError {
+        HandlerError::Request(error)
     }
 }
 
-impl From<Error> for Failed {
-    fn from(e: Error) -> Failed {
-        Failed::Query(e)
+impl From<Error> for HandlerError {
+    fn from(e: Error) -> HandlerError {
+        HandlerError::Query(e)
     }
 }
 
-async fn begin(engine: &Engine, head: &http::request::Parts, asked: Result<Asked, Bad>) -> Result<Response, Failed> {
-    let asked = asked?;
-    let format = asked.format(&head.headers)?;
-    let access = head.extensions.get().cloned().unwrap_or_default();
-    let options = RunOptions { access, ..asked.options(&head.method)? };
-    let database = asked.database.as_deref().unwrap_or(DEFAULT_DATABASE);
-    let Some(sql) = &asked.sql else {
-        let how = "no statement: POST it as the body of /sql, or give it as ?q=";
-        return Err(Bad(StatusCode::BAD_REQUEST, how.to_owned()).into());
+async fn run_query(
+    engine: &Engine,
+    request_parts: &http::request::Parts,
+    params: Result<SqlParams, RequestError>,
+) -> Result<Response, HandlerError> {
+    let params = params?;
+    let format = params.format(&request_parts.headers)?;
+    let access = request_parts.extensions.get().cloned().unwrap_or_default();
+    let options = RunOptions { access, ..params.run_options(&request_parts.method)? };
+    let database = params.database.as_deref().unwrap_or(DEFAULT_DATABASE);
+    let Some(sql) = &params.sql else {
+        let message = "missing statement: POST it as the body of /sql, or pass it as ?q=";
+        return Err(RequestError(StatusCode::BAD_REQUEST, message.to_owned()).into());
     };
-    let answer = engine.run(database, sql, options).await?;
-    let encoder = format.encoder(answer.schema())?;
-    let id = answer.id();
-    let mut response = match answer.is_little {
-        true => little(answer, encoder).await?,
-        false => large(engine, answer, encoder).await?,
+    let results = engine.run(database, sql, options).await?;
+    let encoder = format.encoder(results.schema())?;
+    let id = results.id();
+    let mut response = match results.is_small {
+        true => small_response(results, encoder).await?,
+        false => large_response(engine, results, encoder).await?,
     };
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(format.media_type()));
@@ -133,29 +141,29 @@ async fn begin(engine: &Engine, head: &http::request::Parts, asked: Result<Asked
 
 fn query_error(e: &Error, error_id: &str) -> Response {
     let status = match e {
-        Error::NoDatabase { .. } | Error::Cluster(cluster::Error::NoDatabase { .. }) => StatusCode::NOT_FOUND,
-        Error::NoQuery { .. } => StatusCode::NOT_FOUND,
+        Error::DatabaseNotFound { .. } | Error::Cluster(cluster::Error::DatabaseNotFound { .. }) => StatusCode::NOT_FOUND,
+        Error::QueryNotFound { .. } => StatusCode::NOT_FOUND,
         Error::ReadOnly { .. } => StatusCode::METHOD_NOT_ALLOWED,
-        Error::NotYet { .. } => StatusCode::NOT_IMPLEMENTED,
-        Error::Deadline { .. } => StatusCode::REQUEST_TIMEOUT,
-        Error::Killed { .. } => StatusCode::from_u16(KILLED).expect("it has three digits"),
+        Error::NotImplemented { .. } => StatusCode::NOT_IMPLEMENTED,
+        Error::DeadlineExceeded { .. } => StatusCode::REQUEST_TIMEOUT,
+        Error::Killed { .. } => StatusCode::from_u16(KILLED).expect("499 is a valid status code"),
         Error::Forbidden(_) => StatusCode::FORBIDDEN,
-        Error::TooMany { .. } | Error::TooManyOfToken { .. } => StatusCode::TOO_MANY_REQUESTS,
-        Error::OverMemory { .. } | Error::Wide { .. } => StatusCode::INSUFFICIENT_STORAGE,
+        Error::TooManyQueries { .. } | Error::TooManyQueriesForToken { .. } => StatusCode::TOO_MANY_REQUESTS,
+        Error::MemoryLimitExceeded { .. } | Error::RowTooWide { .. } => StatusCode::INSUFFICIENT_STORAGE,
         _ => match e.kind() {
-            ErrorKind::YourRequest => StatusCode::BAD_REQUEST,
-            ErrorKind::TryAgain => StatusCode::SERVICE_UNAVAILABLE,
-            ErrorKind::Broken => StatusCode::INTERNAL_SERVER_ERROR,
+            ErrorKind::InvalidRequest => StatusCode::BAD_REQUEST,
+            ErrorKind::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+            ErrorKind::Internal => StatusCode::INTERNAL_SERVER_ERROR,
         },
     };
-    let mut response = error_response(status, &e.to_string(), e.place(), error_id);
+    let mut response = error_response(status, &e.to_string(), e.position(), error_id);
     if status == StatusCode::METHOD_NOT_ALLOWED {
         response.headers_mut().insert(ALLOW, HeaderValue::from_static("POST"));
     }
     response
 }
 
-fn error_response(status: StatusCode, message: &str, place: Option<crate::error::Place>, error_id: &str) -> Response {
+fn error_response(status: StatusCode, message: &str, position: Option<crate::error::SqlPosition>, error_id: &str) -> Response {
     let code = match status {
         StatusCode::FORBIDDEN => "forbidden",
         StatusCode::NOT_FOUND => "not found",
@@ -170,17 +178,18 @@ fn error_response(status: StatusCode, message: &str, place: Option<crate::error:
         status if status == KILLED => "killed",
         _ => "invalid",
     };
-    // The same body as at every other door: no line is 0. Only a place in a statement has a column.
+    // The same error body as on all other endpoints. `line` is 0 if unknown, and `column` is only
+    // present for a position in a statement.
     let mut body = json!({
         "code": code,
         "message": message,
         "error": message,
-        "line": place.map_or(0, |p| p.line),
+        "line": position.map_or(0, |p| p.line),
         "errorId": error_id,
         "data": [],
     });
-    if let Some(place) = place {
-        body["column"] = place.column.into();
+    if let Some(position) = position {
+        body["column"] = position.column.into();
     }
     let mut response = (status, [(CONTENT_TYPE, "application/json")], body.to_string()).into_response();
     if matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE) {

@@ -1,10 +1,13 @@
-//! An answer becomes bytes, and its figures headers or trailers.
+//! Encodes a query result as an HTTP response, with the query's statistics in headers or trailers.
 //!
-//! Nothing is sent before the first rows are there, so that most errors have their status. After the first byte an error
-//! aborts the transfer (the body ends in an error, hyper resets the stream): an answer that ended properly is whole. A
-//! small answer is sent in one piece with its figures in headers; a large one carries them as trailers for whoever asked
-//! for trailers (`TE: trailers`), and in `system.queries`. What it lacks and how old it is, as far as that is known, stand in
-//! its headers whatever its size; if another shard turns out to be missing later, the transfer is aborted.
+//! Nothing is sent before the first rows are available, so most errors get a proper status code.
+//! After the first byte, an error aborts the transfer (the body fails and hyper resets the stream),
+//! so a response that ends normally is complete.
+//!
+//! A small result is sent in one piece, with its statistics in headers. A large result carries them
+//! in trailers if the client sent `TE: trailers`; they are also in `system.queries`. Missing shards
+//! and staleness, as far as they are known, are always in the headers. If another shard turns out
+//! to be missing later, the transfer is aborted.
 
 use axum::body::{Body, Bytes};
 use axum::response::Response;
@@ -15,19 +18,20 @@ use hyper::body::Frame;
 use model::ShardId;
 use tokio::sync::mpsc;
 
-use crate::answer::{Answer, Summary, Task, overdue};
+use crate::answer::{AbortOnDrop, QuerySummary, ResultStream, wait_for_cancellation};
 use crate::engine::Engine;
 use crate::error::Error;
 use crate::formats::Encoder;
 use crate::scope::Lag;
 use crate::wide_rows;
 
-/// Bytes of an answer that are held back for its figures; a larger one is sent while it is made.
-const WHOLE_BYTES: usize = 64 << 10;
-/// Bytes of one piece of a large answer.
-const PIECE_BYTES: usize = 64 << 10;
-/// Pieces that wait for a slow reader.
-const WAITING_PIECES: usize = 4;
+/// Results up to this size are buffered, so that their statistics can go into headers. Larger
+/// results are streamed.
+const MAX_BUFFERED_BYTES: usize = 64 << 10;
+/// Target size of one chunk of a streamed result.
+const CHUNK_BYTES: usize = 64 << 10;
+/// Number of chunks buffered for a slow client.
+const CHUNK_CHANNEL_CAPACITY: usize = 4;
 
 const ROWS: HeaderName = HeaderName::from_static("alluvium-rows");
 const ROWS_SCANNED: HeaderName = HeaderName::from_static("alluvium-rows-scanned");
@@ -35,123 +39,124 @@ const SHARDS: HeaderName = HeaderName::from_static("alluvium-shards");
 const ELAPSED: HeaderName = HeaderName::from_static("alluvium-elapsed-us");
 const PARTIAL: HeaderName = HeaderName::from_static("alluvium-partial");
 const LAG: HeaderName = HeaderName::from_static("alluvium-lag");
-/// All of them: a connection sends only trailers that the head has named.
-const FIGURES: &str = "alluvium-rows, alluvium-rows-scanned, alluvium-shards, alluvium-elapsed-us, alluvium-partial, alluvium-lag";
+/// Value of the `Trailer` header. The connection only sends trailers that are declared there.
+const TRAILER_NAMES: &str = "alluvium-rows, alluvium-rows-scanned, alluvium-shards, alluvium-elapsed-us, alluvium-partial, alluvium-lag";
 
-/// An answer that is whole already.
-pub(super) async fn little(mut answer: Answer, mut encoder: Box<dyn Encoder>) -> Result<Response, Error> {
+/// Encodes a small, already complete result on the current thread.
+pub(super) async fn small_response(mut results: ResultStream, mut encoder: Box<dyn Encoder>) -> Result<Response, Error> {
     let mut bytes = Vec::new();
-    while let Some(batch) = answer.next().await {
-        for rows in wide_rows::pieces(batch?) {
-            bytes.extend(encoder.rows(&rows)?);
+    while let Some(batch) = results.next().await {
+        for rows in wide_rows::split_batch(batch?) {
+            bytes.extend(encoder.encode_batch(&rows)?);
         }
     }
     bytes.extend(encoder.finish()?);
     let mut response = Response::new(Body::from(bytes));
-    figures(&answer.summary(), response.headers_mut());
+    insert_stats(&results.summary(), response.headers_mut());
     Ok(response)
 }
 
-/// An answer that is written on the query threads, while it is sent if it is long.
-pub(super) async fn large(engine: &Engine, answer: Answer, encoder: Box<dyn Encoder>) -> Result<Response, Error> {
-    let (pieces, mut receiver) = mpsc::channel(WAITING_PIECES);
-    let scope = answer.scope().clone();
-    let writer = Task(engine.handle().spawn(write(answer, encoder, pieces)));
+/// Encodes a result on the query runtime, and streams it if it is large.
+pub(super) async fn large_response(engine: &Engine, results: ResultStream, encoder: Box<dyn Encoder>) -> Result<Response, Error> {
+    let (sender, mut receiver) = mpsc::channel(CHUNK_CHANNEL_CAPACITY);
+    let query_ctx = results.query_ctx().clone();
+    let writer = AbortOnDrop(engine.handle().spawn(encode_results(results, encoder, sender)));
     let mut first = Vec::new();
     loop {
         match receiver.recv().await {
-            Some(Piece::Bytes(bytes)) => {
+            Some(Chunk::Bytes(bytes)) => {
                 first.extend(bytes);
-                if first.len() > WHOLE_BYTES {
-                    let mut response = Response::new(streamed(first, receiver, writer));
+                if first.len() > MAX_BUFFERED_BYTES {
+                    let mut response = Response::new(streaming_body(first, receiver, writer));
                     let headers = response.headers_mut();
-                    headers.insert(TRAILER, HeaderValue::from_static(FIGURES));
-                    say_missing(&scope.tell_missing(), headers);
-                    say_lag(scope.lag(), headers);
+                    headers.insert(TRAILER, HeaderValue::from_static(TRAILER_NAMES));
+                    insert_missing_shards(&query_ctx.finalize_missing_shards(), headers);
+                    insert_lag(query_ctx.lag(), headers);
                     return Ok(response);
                 }
             }
-            Some(Piece::End(summary)) => {
+            Some(Chunk::End(summary)) => {
                 let mut response = Response::new(Body::from(first));
-                figures(&summary, response.headers_mut());
+                insert_stats(&summary, response.headers_mut());
                 return Ok(response);
             }
-            Some(Piece::Failed(e)) => return Err(e),
-            None => return Err(Error::Engine { message: "the answer broke off".to_owned() }),
+            Some(Chunk::Failed(e)) => return Err(e),
+            None => return Err(Error::Internal { message: "the result stream ended unexpectedly".to_owned() }),
         }
     }
 }
 
-/// What the writing task sends. Without `End` the answer is not whole.
-enum Piece {
+/// A message from the encoding task. The result is incomplete unless `End` arrives.
+enum Chunk {
     Bytes(Vec<u8>),
-    End(Summary),
+    End(QuerySummary),
     Failed(Error),
 }
 
-/// Encodes an answer, on the query threads. Whoever reads it has until the query's deadline, or until it is killed.
-async fn write(mut answer: Answer, mut encoder: Box<dyn Encoder>, pieces: mpsc::Sender<Piece>) {
-    let (scope, mut killed) = (answer.scope().clone(), answer.killed.clone());
-    let mut send = async |piece: Piece| {
+/// Encodes a result on the query runtime. A slow client is waited for until the query times out or
+/// is killed.
+async fn encode_results(mut results: ResultStream, mut encoder: Box<dyn Encoder>, sender: mpsc::Sender<Chunk>) {
+    let (query_ctx, mut killed) = (results.query_ctx().clone(), results.killed.clone());
+    let mut send = async |chunk: Chunk| {
         tokio::select! {
             biased;
-            sent = pieces.send(piece) => sent.is_ok(),
-            _ = overdue(&scope.stop, &mut killed) => false,
+            sent = sender.send(chunk) => sent.is_ok(),
+            _ = wait_for_cancellation(&query_ctx.cancellation, &mut killed) => false,
         }
     };
-    let (mut waiting, mut has_begun) = (Vec::new(), false);
+    let (mut buffer, mut has_started) = (Vec::new(), false);
     let last = 'rows: loop {
-        let batch = match answer.next().await {
+        let batch = match results.next().await {
             Some(Ok(batch)) => batch,
-            Some(Err(e)) => break Piece::Failed(e),
+            Some(Err(e)) => break Chunk::Failed(e),
             None => match encoder.finish() {
                 Ok(bytes) => {
-                    waiting.extend(bytes);
-                    // h2 ends a connection at its 101st empty frame.
-                    if !(has_begun && waiting.is_empty() || send(Piece::Bytes(waiting)).await) {
+                    buffer.extend(bytes);
+                    // h2 closes a connection at its 101st empty frame.
+                    if !(has_started && buffer.is_empty() || send(Chunk::Bytes(buffer)).await) {
                         return;
                     }
-                    break Piece::End(answer.summary());
+                    break Chunk::End(results.summary());
                 }
-                Err(e) => break Piece::Failed(e),
+                Err(e) => break Chunk::Failed(e),
             },
         };
-        for rows in wide_rows::pieces(batch) {
-            match encoder.rows(&rows) {
-                Ok(bytes) => waiting.extend(bytes),
-                Err(e) => break 'rows Piece::Failed(e),
+        for rows in wide_rows::split_batch(batch) {
+            match encoder.encode_batch(&rows) {
+                Ok(bytes) => buffer.extend(bytes),
+                Err(e) => break 'rows Chunk::Failed(e),
             }
-            has_begun |= waiting.len() >= PIECE_BYTES;
-            if waiting.len() >= PIECE_BYTES && !send(Piece::Bytes(std::mem::take(&mut waiting))).await {
+            has_started |= buffer.len() >= CHUNK_BYTES;
+            if buffer.len() >= CHUNK_BYTES && !send(Chunk::Bytes(std::mem::take(&mut buffer))).await {
                 return;
             }
         }
     };
-    send(last).await; // Nobody may be there any more.
+    send(last).await; // The client may have disconnected.
 }
 
-/// A body that is sent while it is made, and that ends in an error if the query does.
-fn streamed(first: Vec<u8>, receiver: mpsc::Receiver<Piece>, writer: Task<()>) -> Body {
+/// Returns a streaming body that ends in an error if the query fails.
+fn streaming_body(first: Vec<u8>, receiver: mpsc::Receiver<Chunk>, writer: AbortOnDrop<()>) -> Body {
     let frames = futures::stream::unfold((Some(first), receiver, Some(writer)), |(first, mut receiver, writer)| async move {
         if let Some(first) = first {
             return Some((Ok(Frame::data(Bytes::from(first))), (None, receiver, writer)));
         }
         writer.as_ref()?;
-        let broken = |message: String| Some(Err(std::io::Error::other(message)));
+        let body_error = |message: String| Some(Err(std::io::Error::other(message)));
         let (frame, rest) = match receiver.recv().await {
-            Some(Piece::Bytes(bytes)) => (Some(Ok(Frame::data(Bytes::from(bytes)))), writer),
-            Some(Piece::End(summary)) => {
+            Some(Chunk::Bytes(bytes)) => (Some(Ok(Frame::data(Bytes::from(bytes)))), writer),
+            Some(Chunk::End(summary)) => {
                 let mut trailers = HeaderMap::new();
-                figures(&summary, &mut trailers);
+                insert_stats(&summary, &mut trailers);
                 (Some(Ok(Frame::trailers(trailers))), None)
             }
-            Some(Piece::Failed(e)) => {
-                sent_first().await;
-                (broken(e.to_string()), None)
+            Some(Chunk::Failed(e)) => {
+                yield_to_flush().await;
+                (body_error(e.to_string()), None)
             }
             None => {
-                sent_first().await;
-                (broken("the answer broke off".to_owned()), None)
+                yield_to_flush().await;
+                (body_error("the result stream ended unexpectedly".to_owned()), None)
             }
         };
         frame.map(|frame| (frame, (None, receiver, rest)))
@@ -159,35 +164,36 @@ fn streamed(first: Vec<u8>, receiver: mpsc::Receiver<Piece>, writer: Task<()>) -
     Body::new(StreamBody::new(frames))
 }
 
-/// Lets the connection send what it was given: it closes at an error, and must not do so before the head is sent.
-async fn sent_first() {
+/// Yields so that the connection can flush. It closes on a body error, which must not happen before
+/// the headers are sent.
+async fn yield_to_flush() {
     tokio::task::yield_now().await;
 }
 
-fn figures(summary: &Summary, headers: &mut HeaderMap) {
+fn insert_stats(summary: &QuerySummary, headers: &mut HeaderMap) {
     headers.insert(ROWS, summary.rows.into());
     headers.insert(ROWS_SCANNED, summary.rows_scanned.into());
     headers.insert(SHARDS, summary.shards.into());
     headers.insert(ELAPSED, (summary.elapsed.as_micros() as u64).into());
-    say_lag(summary.lag, headers);
-    say_missing(&summary.missing, headers);
+    insert_lag(summary.lag, headers);
+    insert_missing_shards(&summary.missing_shards, headers);
 }
 
-/// How old the answer is, in seconds.
-fn say_lag(lag: Option<Lag>, headers: &mut HeaderMap) {
+/// Sets the staleness header, in seconds.
+fn insert_lag(lag: Option<Lag>, headers: &mut HeaderMap) {
     let value = match lag {
         None => return,
-        Some(Lag::Known(lag)) => HeaderValue::try_from(lag.as_secs_f64().to_string()).expect("digits"),
+        Some(Lag::Known(lag)) => HeaderValue::try_from(lag.as_secs_f64().to_string()).expect("a number is a valid header value"),
         Some(Lag::Unknown) => HeaderValue::from_static("unknown"),
     };
     headers.insert(LAG, value);
 }
 
-/// Which shards the answer lacks.
-fn say_missing(missing: &[ShardId], headers: &mut HeaderMap) {
+/// Sets the header that lists the missing shards.
+fn insert_missing_shards(missing: &[ShardId], headers: &mut HeaderMap) {
     if missing.is_empty() {
         return;
     }
     let missing: Vec<String> = missing.iter().map(ToString::to_string).collect();
-    headers.insert(PARTIAL, HeaderValue::try_from(missing.join(",")).expect("digits and commas"));
+    headers.insert(PARTIAL, HeaderValue::try_from(missing.join(",")).expect("digits and commas are a valid header value"));
 }

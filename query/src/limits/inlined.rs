@@ -1,7 +1,8 @@
-//! Is this plan still small once its conditions and orders have moved down to the tables?
+//! Limit on the size of a plan after filters and sorts are pushed down.
 //!
-//! On their way, each computed column in them is replaced by its expression. Where queries of `x + x AS x` stand in each other, a condition on `x`
-//! doubles with each, within one rule that no deadline interrupts. What only computes columns moves nowhere, and may be as deep as it likes.
+//! Pushdown replaces each computed column with its defining expression. With nested `x + x AS x`
+//! subqueries, a filter on `x` doubles at each level, in a single optimizer rule that no deadline
+//! can interrupt. Projections are not pushed down and may nest arbitrarily.
 
 use std::collections::HashMap;
 
@@ -9,67 +10,69 @@ use datafusion::common::Result;
 use datafusion::common::tree_node::{TreeNode, TreeNodeRecursion};
 use datafusion::logical_expr::{Distinct, Expr, LogicalPlan};
 
-use super::{MAX_COPIED_BYTES, PART_BYTES, too_large};
+use super::{EXPR_NODE_BYTES, MAX_COPIED_BYTES, too_large};
 
-/// Refuses a plan with a step whose expressions would grow too large.
+/// Rejects a plan in which the expressions of a node would grow too large.
 pub(super) fn check(plan: &LogicalPlan) -> crate::Result<()> {
-    Ok(Computed::of(plan).map(drop)?)
+    Ok(ExpandedSizes::from_plan(plan).map(drop)?)
 }
 
-/// The bytes of what each computed column stands for, by its name; of several with one name, the most.
+/// Expanded size in bytes of each computed column, by name. For duplicate names, the maximum.
 #[derive(Default)]
-struct Computed(HashMap<String, usize>);
+struct ExpandedSizes(HashMap<String, usize>);
 
-impl Computed {
-    /// Of the rows that a step gives, having checked it and all below.
-    fn of(step: &LogicalPlan) -> Result<Computed> {
-        step.apply_subqueries(|subquery| Computed::of(subquery).map(|_| TreeNodeRecursion::Continue))?;
-        let names = || step.schema().fields().iter().map(|field| field.name().clone());
-        let mut given = Computed::default();
-        for input in step.inputs() {
-            let of_input = Computed::of(input)?;
-            match step {
-                LogicalPlan::Union(_) => given.add(names().zip(input.schema().fields().iter().map(|field| of_input.column(field.name())))),
-                _ => given.add(of_input.0),
+impl ExpandedSizes {
+    /// Checks `node` and its inputs, and returns the sizes of its output columns.
+    fn from_plan(node: &LogicalPlan) -> Result<ExpandedSizes> {
+        node.apply_subqueries(|subquery| ExpandedSizes::from_plan(subquery).map(|_| TreeNodeRecursion::Continue))?;
+        let names = || node.schema().fields().iter().map(|field| field.name().clone());
+        let mut inputs = ExpandedSizes::default();
+        for input in node.inputs() {
+            let input_sizes = ExpandedSizes::from_plan(input)?;
+            match node {
+                LogicalPlan::Union(_) => {
+                    inputs.add(names().zip(input.schema().fields().iter().map(|field| input_sizes.column_bytes(field.name()))))
+                }
+                _ => inputs.add(input_sizes.0),
             }
         }
-        if given.moved_bytes(step)? > MAX_COPIED_BYTES {
-            let what = "conditions, orders and groups repeat what computed columns stand for (use each less often): too many bytes";
-            return Err(too_large(what, MAX_COPIED_BYTES, "").inside());
+        if inputs.pushed_down_bytes(node)? > MAX_COPIED_BYTES {
+            let description = "filters, sort keys and group keys expand computed columns to too many bytes (reference each less often)";
+            return Err(too_large(description, MAX_COPIED_BYTES, "").into_datafusion());
         }
-        let values = match step {
+        let values = match node {
             LogicalPlan::Projection(projection) => &projection.expr,
             LogicalPlan::Aggregate(aggregate) => &aggregate.group_expr,
-            _ => return Ok(given),
+            _ => return Ok(inputs),
         };
-        let mut computed = Computed::default();
-        computed.add(names().zip(values.iter().map(|value| given.bytes_of(value))));
+        let mut computed = ExpandedSizes::default();
+        computed.add(names().zip(values.iter().map(|value| inputs.expanded_bytes(value))));
         Ok(computed)
     }
 
     fn add(&mut self, columns: impl IntoIterator<Item = (String, usize)>) {
         for (name, bytes) in columns {
-            let most = self.0.entry(name).or_default();
-            *most = bytes.max(*most);
+            let largest = self.0.entry(name).or_default();
+            *largest = bytes.max(*largest);
         }
     }
 
-    fn column(&self, name: &str) -> usize {
-        self.0.get(name).copied().unwrap_or(PART_BYTES + name.len())
+    fn column_bytes(&self, name: &str) -> usize {
+        self.0.get(name).copied().unwrap_or(EXPR_NODE_BYTES + name.len())
     }
 
-    fn moved_bytes(&self, step: &LogicalPlan) -> Result<usize> {
-        let sum = |values: &mut dyn Iterator<Item = &Expr>| values.map(|value| self.bytes_of(value)).fold(0, usize::saturating_add);
-        Ok(match step {
+    fn pushed_down_bytes(&self, node: &LogicalPlan) -> Result<usize> {
+        let sum = |values: &mut dyn Iterator<Item = &Expr>| values.map(|value| self.expanded_bytes(value)).fold(0, usize::saturating_add);
+        Ok(match node {
             LogicalPlan::Projection(_) | LogicalPlan::Values(_) => 0,
-            // Each column becomes an aggregate with the whole order.
+            // Each column becomes an aggregate with a copy of the full ordering.
             LogicalPlan::Distinct(Distinct::On(first)) => {
                 sum(&mut first.sort_expr.iter().flatten().map(|key| &key.expr)).saturating_mul(first.select_expr.len())
             }
             _ => {
                 let mut bytes = 0_usize;
-                step.apply_expressions(|value| {
-                    bytes = bytes.saturating_add(self.bytes_of(value));
+                node.apply_expressions(|value| {
+                    bytes = bytes.saturating_add(self.expanded_bytes(value));
                     Ok(TreeNodeRecursion::Continue)
                 })?;
                 bytes
@@ -77,14 +80,14 @@ impl Computed {
         })
     }
 
-    /// Of an expression with all of its columns replaced.
-    fn bytes_of(&self, value: &Expr) -> usize {
+    /// Returns the size of an expression after all its columns are inlined.
+    fn expanded_bytes(&self, value: &Expr) -> usize {
         let mut bytes = 0_usize;
-        let _ = value.apply(|part| {
-            bytes = bytes.saturating_add(match part {
-                Expr::Column(column) => self.column(&column.name),
-                Expr::Literal(literal, _) => PART_BYTES.max(literal.size()),
-                _ => PART_BYTES,
+        let _ = value.apply(|subexpr| {
+            bytes = bytes.saturating_add(match subexpr {
+                Expr::Column(column) => self.column_bytes(&column.name),
+                Expr::Literal(literal, _) => EXPR_NODE_BYTES.max(literal.size()),
+                _ => EXPR_NODE_BYTES,
             });
             Ok(TreeNodeRecursion::Continue)
         });

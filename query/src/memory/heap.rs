@@ -1,10 +1,14 @@
-//! What queries really hold, whether they tell the memory pool or not (docs/decisions/0015-the-allocator-counts-what-queries-hold.md).
+//! Allocator-level accounting of query memory, whether or not it is reserved in the memory pool
+//! (decision 0015).
 //!
-//! A query has an account where it was asked, and each of its tasks on another node. What a thread allocates while it works for it is booked there, and is taken off again by whoever frees it: the
-//! program's allocator keeps a [`Tag`] with each allocation, from [`taken`] for [`given_back`]. Where all accounts together are far above the pool's
-//! bound, those that grow fail at their next [`check`].
+//! A query has one account on its coordinator, and each of its remote tasks has one on its node.
+//! Allocations are charged to the account that the current thread works for, and are credited back
+//! by whichever thread frees them: the global allocator stores the [`AccountId`] from
+//! [`record_alloc`] with each allocation and passes it to [`record_dealloc`]. When all accounts
+//! together are far above the pool's limit, those that keep growing fail at their next `check`.
 //!
-//! It refuses no allocation and makes nothing spill: that is the pool's. Without such an allocator all accounts are empty.
+//! This module never fails an allocation or triggers a spill; that is the pool's job. Without the
+//! accounting allocator, all accounts stay empty.
 
 use std::cell::{Cell, RefCell};
 use std::pin::pin;
@@ -19,214 +23,232 @@ use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
 use futures::{StreamExt, future, stream};
 
 use crate::error::Error;
-use crate::stop::Stop;
+use crate::stop::QueryCancellation;
 
-/// Accounts that may be open at once.
+/// Maximum number of open accounts.
 const SLOTS: usize = 1 << 14;
-/// What queries may hold beside the pool's bound at least; else it is as much again.
-const MIN_BESIDE_BYTES: usize = 512 << 20;
-/// What a thread adds up by itself before it books it.
-const UNBOOKED_BYTES: usize = 256 << 10;
-/// By how much an account has grown when all are looked at again.
-const LOOK_BYTES: usize = 4 << 20;
-/// One of so many parts of what all may hold is not for the largest.
-const SOONER_PART: usize = 16;
+/// Minimum headroom above the pool's limit. For a larger pool, the headroom equals its limit.
+const MIN_HEADROOM_BYTES: usize = 512 << 20;
+/// Bytes that a thread accumulates locally before it updates the shared counter.
+const FLUSH_THRESHOLD_BYTES: usize = 256 << 10;
+/// Growth of an account after which the total of all accounts is checked again.
+const CHECK_INTERVAL_BYTES: usize = 4 << 20;
+/// The largest account fails early, by the total limit divided by this number.
+const LARGEST_MARGIN_DIVISOR: usize = 16;
 
-/// Whose an allocation is: the number of an account, which is not given again before 2³² others.
+/// Identifies the account that an allocation is charged to. An id is only reused after 2³² others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Tag(u32);
+pub struct AccountId(u32);
 
-const NOBODY: Tag = Tag(0);
+const NO_ACCOUNT: AccountId = AccountId(0);
 
-/// Where the allocator finds an account without a lock, also one that is closed.
-struct Slot {
-    tag: AtomicU32,
+/// An account's counter. The allocator can access it without a lock, even after the account is
+/// closed.
+struct LedgerSlot {
+    id: AtomicU32,
     bytes: AtomicIsize,
 }
 
-static LEDGER: [Slot; SLOTS] = [const { Slot { tag: AtomicU32::new(NOBODY.0), bytes: AtomicIsize::new(0) } }; SLOTS];
+static LEDGER: [LedgerSlot; SLOTS] = [const { LedgerSlot { id: AtomicU32::new(NO_ACCOUNT.0), bytes: AtomicIsize::new(0) } }; SLOTS];
 
 thread_local! {
-    /// For the allocator: these need no memory and no destructor.
-    static WORKS_FOR: Cell<Tag> = const { Cell::new(NOBODY) };
-    static UNBOOKED: Cell<isize> = const { Cell::new(0) };
-    /// The account of `WORKS_FOR`, for all others.
-    static ACCOUNT: RefCell<Option<Arc<Account>>> = const { RefCell::new(None) };
+    /// Used by the allocator, so these must not allocate or have destructors.
+    static CURRENT_ID: Cell<AccountId> = const { Cell::new(NO_ACCOUNT) };
+    static UNFLUSHED_BYTES: Cell<isize> = const { Cell::new(0) };
+    /// The account identified by `CURRENT_ID`, for use outside the allocator.
+    static CURRENT_ACCOUNT: RefCell<Option<Arc<AccountState>>> = const { RefCell::new(None) };
 }
 
-/// This thread has allocated so many bytes. Neither allocates nor panics.
+/// Charges an allocation of `bytes` to the current thread's account and returns its id. Never
+/// allocates or panics.
 #[inline]
-pub fn taken(bytes: usize) -> Tag {
-    let tag = WORKS_FOR.get();
-    if tag != NOBODY {
-        tag.change(bytes.cast_signed());
+pub fn record_alloc(bytes: usize) -> AccountId {
+    let id = CURRENT_ID.get();
+    if id != NO_ACCOUNT {
+        id.adjust(bytes.cast_signed());
     }
-    tag
+    id
 }
 
-/// This thread has freed so many bytes, which were [`taken`] with this tag. Neither allocates nor panics.
+/// Credits `bytes` back to the account that [`record_alloc`] returned for them. Never allocates or
+/// panics.
 #[inline]
-pub fn given_back(tag: Tag, bytes: usize) {
-    if tag != NOBODY {
-        tag.change(bytes.cast_signed().wrapping_neg());
+pub fn record_dealloc(id: AccountId, bytes: usize) {
+    if id != NO_ACCOUNT {
+        id.adjust(bytes.cast_signed().wrapping_neg());
     }
 }
 
-impl Tag {
-    fn slot(self) -> &'static Slot {
+impl AccountId {
+    fn slot(self) -> &'static LedgerSlot {
         &LEDGER[self.0 as usize % SLOTS]
     }
 
     #[inline]
-    fn change(self, bytes: isize) {
-        if self != WORKS_FOR.get() {
-            return self.book(bytes);
+    fn adjust(self, bytes: isize) {
+        if self != CURRENT_ID.get() {
+            return self.flush(bytes);
         }
-        UNBOOKED.set(UNBOOKED.get().wrapping_add(bytes));
-        if UNBOOKED.get().unsigned_abs() > UNBOOKED_BYTES {
-            self.book(UNBOOKED.take());
+        UNFLUSHED_BYTES.set(UNFLUSHED_BYTES.get().wrapping_add(bytes));
+        if UNFLUSHED_BYTES.get().unsigned_abs() > FLUSH_THRESHOLD_BYTES {
+            self.flush(UNFLUSHED_BYTES.take());
         }
     }
 
-    /// What outlives its account, in a cache, is nobody's.
-    fn book(self, bytes: isize) {
-        if self != NOBODY && self.slot().tag.load(Relaxed) == self.0 {
+    /// Updates the shared counter. Memory that outlives its account, such as a cache entry, is no
+    /// longer tracked.
+    fn flush(self, bytes: isize) {
+        if self != NO_ACCOUNT && self.slot().id.load(Relaxed) == self.0 {
             self.slot().bytes.fetch_add(bytes, Relaxed);
         }
     }
 }
 
-impl Slot {
-    /// Threads book in any order: one may have freed what another has not booked yet.
-    fn held(&self) -> usize {
+impl LedgerSlot {
+    /// Returns the bytes in use. Threads flush in any order, so the counter can be negative for a
+    /// while.
+    fn used_bytes(&self) -> usize {
         self.bytes.load(Relaxed).max(0).cast_unsigned()
     }
 }
 
-/// Open for as long as a stream or a task works for it.
-struct Account {
-    tag: Tag,
-    /// Bytes that all accounts may hold.
-    most: usize,
-    /// The least that it has held since all were last looked at for it.
-    looked_at: AtomicUsize,
-    /// Why it may not go on. That stays so: the planner reads over a constant that has failed.
-    over: OnceLock<String>,
-    /// Of its query.
-    stop: Arc<Stop>,
+/// An account, open for as long as a stream or a task uses it.
+struct AccountState {
+    id: AccountId,
+    /// Limit for all accounts together, in bytes.
+    limit: usize,
+    /// Lowest usage of this account since it last checked the total.
+    low_watermark: AtomicUsize,
+    /// The error, once the limit is exceeded. It is sticky, because the planner ignores failures in
+    /// constant folding.
+    failure: OnceLock<String>,
+    /// Cancellation state of the account's query.
+    cancellation: Arc<QueryCancellation>,
 }
 
-impl Account {
-    fn open(most: usize, stop: Arc<Stop>) -> std::result::Result<Arc<Account>, Error> {
+impl AccountState {
+    fn open(limit: usize, cancellation: Arc<QueryCancellation>) -> std::result::Result<Arc<AccountState>, Error> {
         static NEXT: AtomicU32 = AtomicU32::new(1);
-        let is_free = |tag: &Tag| *tag != NOBODY && tag.slot().tag.compare_exchange(NOBODY.0, tag.0, Relaxed, Relaxed).is_ok();
-        let tag = (0..SLOTS).map(|_| Tag(NEXT.fetch_add(1, Relaxed))).find(is_free).ok_or(Error::TooMany { limit: SLOTS })?;
-        tag.slot().bytes.store(0, Relaxed);
-        Ok(Arc::new(Account { tag, most, looked_at: AtomicUsize::new(0), over: OnceLock::new(), stop }))
+        let is_free = |id: &AccountId| *id != NO_ACCOUNT && id.slot().id.compare_exchange(NO_ACCOUNT.0, id.0, Relaxed, Relaxed).is_ok();
+        let id = (0..SLOTS).map(|_| AccountId(NEXT.fetch_add(1, Relaxed))).find(is_free).ok_or(Error::TooManyQueries { limit: SLOTS })?;
+        id.slot().bytes.store(0, Relaxed);
+        Ok(Arc::new(AccountState { id, limit, low_watermark: AtomicUsize::new(0), failure: OnceLock::new(), cancellation }))
     }
 
-    /// Whoever grows fails, as those that have grown before may be waiting for their readers; the largest a little sooner, as it is mostly the cause.
+    /// Fails if the account has grown while the total is over the limit.
+    ///
+    /// Any growing account fails, because the ones that grew earlier may be blocked on slow
+    /// clients. The largest fails slightly earlier, since it is usually the cause.
     fn check(&self) -> std::result::Result<(), String> {
-        if let Some(why) = self.over.get() {
-            return Err(why.clone());
+        if let Some(reason) = self.failure.get() {
+            return Err(reason.clone());
         }
-        let own = self.tag.slot().held();
-        let looked_at = self.looked_at.load(Relaxed);
-        if own < looked_at {
-            self.looked_at.store(own, Relaxed);
+        let own = self.id.slot().used_bytes();
+        let low_watermark = self.low_watermark.load(Relaxed);
+        if own < low_watermark {
+            self.low_watermark.store(own, Relaxed);
         }
-        if own < looked_at + LOOK_BYTES {
+        if own < low_watermark + CHECK_INTERVAL_BYTES {
             return Ok(());
         }
-        let (largest, all) = open().fold((0, 0), |(largest, all), held| (held.max(largest), all + held));
-        if all <= self.most - if own >= largest { self.most / SOONER_PART } else { 0 } {
-            self.looked_at.store(own, Relaxed);
+        let (largest, total) = account_usages().fold((0, 0), |(largest, total), used_bytes| (used_bytes.max(largest), total + used_bytes));
+        if total <= self.limit - if own >= largest { self.limit / LARGEST_MARGIN_DIVISOR } else { 0 } {
+            self.low_watermark.store(own, Relaxed);
             return Ok(());
         }
-        let [own, all, most] = [own, all, self.most].map(|bytes| bytes >> 20);
-        let held = format!("a part of it holds {own} MiB, all queries of the node {all} MiB, of {most} MiB at most");
-        Err(self.over.get_or_init(|| format!("{held}: ask for fewer rows or groups, or raise query_memory_bytes")).clone())
+        let [own, total, limit] = [own, total, self.limit].map(|bytes| bytes >> 20);
+        let usage = format!("this query uses {own} MiB and all queries on the node use {total} MiB, the limit is {limit} MiB");
+        Err(self.failure.get_or_init(|| format!("{usage}: select fewer rows or groups, or raise query_memory_bytes")).clone())
     }
 }
 
-impl Drop for Account {
+impl Drop for AccountState {
     fn drop(&mut self) {
-        self.tag.slot().tag.store(NOBODY.0, Relaxed);
+        self.id.slot().id.store(NO_ACCOUNT.0, Relaxed);
     }
 }
 
-/// What each open account holds.
-fn open() -> impl Iterator<Item = usize> {
-    LEDGER.iter().filter(|slot| slot.tag.load(Relaxed) != NOBODY.0).map(Slot::held)
+/// Returns the usage of each open account.
+fn account_usages() -> impl Iterator<Item = usize> {
+    LEDGER.iter().filter(|slot| slot.id.load(Relaxed) != NO_ACCOUNT.0).map(LedgerSlot::used_bytes)
 }
 
-/// Bytes that all plans of this process hold that are running.
-pub(crate) fn held() -> usize {
-    open().sum()
+/// Returns the bytes in use by all running queries of this process.
+pub(crate) fn total_used_bytes() -> usize {
+    account_usages().sum()
 }
 
-/// Whether the plan that this thread works for may go on; else who holds how much.
+/// Checks the current thread's account. The error describes the usage and the limit.
 pub(crate) fn check() -> std::result::Result<(), String> {
-    ACCOUNT.with_borrow(|account| account.as_ref().map_or(Ok(()), |account| account.check()))
+    CURRENT_ACCOUNT.with_borrow(|account| account.as_ref().map_or(Ok(()), |account| account.check()))
 }
 
-/// Whom some work is done for, if anybody.
+/// Handle to the account, if any, that allocations are charged to.
 #[derive(Clone)]
-pub(crate) struct Payer(Option<Arc<Account>>);
+pub(crate) struct MemoryAccount(Option<Arc<AccountState>>);
 
-impl Payer {
-    /// The one that this thread works for now.
-    pub(crate) fn current() -> Payer {
-        Payer(ACCOUNT.with_borrow(Clone::clone))
+impl MemoryAccount {
+    /// Returns the current thread's account.
+    pub(crate) fn current() -> MemoryAccount {
+        MemoryAccount(CURRENT_ACCOUNT.with_borrow(Clone::clone))
     }
 
-    /// The same, else a new one for the query of `stop`, with the bound of this pool.
-    pub(crate) fn current_or_new(pool: &dyn MemoryPool, stop: &Arc<Stop>) -> std::result::Result<Payer, Error> {
-        match (Payer::current(), pool.memory_limit()) {
-            (Payer(None), MemoryLimit::Finite(bound)) => {
-                Ok(Payer(Some(Account::open(bound.saturating_add(bound.max(MIN_BESIDE_BYTES)), stop.clone())?)))
-            }
+    /// Returns the current thread's account, or opens one for the query of `cancellation`, with a
+    /// limit derived from `pool`.
+    pub(crate) fn current_or_new(
+        pool: &dyn MemoryPool,
+        cancellation: &Arc<QueryCancellation>,
+    ) -> std::result::Result<MemoryAccount, Error> {
+        match (MemoryAccount::current(), pool.memory_limit()) {
+            (MemoryAccount(None), MemoryLimit::Finite(pool_limit)) => Ok(MemoryAccount(Some(AccountState::open(
+                pool_limit.saturating_add(pool_limit.max(MIN_HEADROOM_BYTES)),
+                cancellation.clone(),
+            )?))),
             (current, _) => Ok(current),
         }
     }
 
-    /// Until when its query may run.
-    pub(crate) fn stop(&self) -> Option<&Stop> {
-        self.0.as_ref().map(|account| &*account.stop)
+    /// Returns the cancellation state of the account's query.
+    pub(crate) fn cancellation(&self) -> Option<&QueryCancellation> {
+        self.0.as_ref().map(|account| &*account.cancellation)
     }
 
-    /// Does the work for it.
-    pub(crate) fn pays<T>(&self, work: impl FnOnce() -> T) -> T {
-        let _back = Back(work_for(self.0.clone()));
+    /// Runs `work` and charges its allocations to this account.
+    pub(crate) fn charge<T>(&self, work: impl FnOnce() -> T) -> T {
+        let _restore = RestoreAccount(set_current_account(self.0.clone()));
         work()
     }
 
-    /// The same for all that a task does.
-    pub(crate) async fn pays_task<F: Future>(self, task: F) -> F::Output {
+    /// Runs `task` and charges the allocations of every poll to this account.
+    pub(crate) async fn charge_future<F: Future>(self, task: F) -> F::Output {
         let mut task = pin!(task);
-        future::poll_fn(|context| self.pays(|| task.as_mut().poll(context))).await
+        future::poll_fn(|context| self.charge(|| task.as_mut().poll(context))).await
     }
 
-    /// The same for the rows of a plan, from their beginning.
-    pub(crate) fn pays_rows(self, begin: impl FnOnce() -> Result<SendableRecordBatchStream>) -> Result<SendableRecordBatchStream> {
-        let mut rows = self.pays(begin)?;
+    /// Creates a stream with `create_stream`, and charges its creation and every poll to this
+    /// account.
+    pub(crate) fn charge_stream(
+        self,
+        create_stream: impl FnOnce() -> Result<SendableRecordBatchStream>,
+    ) -> Result<SendableRecordBatchStream> {
+        let mut rows = self.charge(create_stream)?;
         let schema = rows.schema();
-        Ok(Box::pin(RecordBatchStreamAdapter::new(schema, stream::poll_fn(move |context| self.pays(|| rows.poll_next_unpin(context))))))
+        Ok(Box::pin(RecordBatchStreamAdapter::new(schema, stream::poll_fn(move |context| self.charge(|| rows.poll_next_unpin(context))))))
     }
 }
 
-/// Has this thread work for another account; gives the one before.
-fn work_for(account: Option<Arc<Account>>) -> Option<Arc<Account>> {
-    WORKS_FOR.replace(account.as_ref().map_or(NOBODY, |account| account.tag)).book(UNBOOKED.take());
-    ACCOUNT.replace(account)
+/// Sets the current thread's account and returns the previous one.
+fn set_current_account(account: Option<Arc<AccountState>>) -> Option<Arc<AccountState>> {
+    CURRENT_ID.replace(account.as_ref().map_or(NO_ACCOUNT, |account| account.id)).flush(UNFLUSHED_BYTES.take());
+    CURRENT_ACCOUNT.replace(account)
 }
 
-/// Goes back to an account, also after a panic.
-struct Back(Option<Arc<Account>>);
+/// Restores the previous account when dropped, including after a panic.
+struct RestoreAccount(Option<Arc<AccountState>>);
 
-impl Drop for Back {
+impl Drop for RestoreAccount {
     fn drop(&mut self) {
-        work_for(self.0.take());
+        set_current_account(self.0.take());
     }
 }
 
@@ -238,57 +260,57 @@ mod tests {
 
     const MIB: usize = 1 << 20;
 
-    /// All accounts of the process are added up.
-    static ALONE: Mutex<()> = Mutex::new(());
+    /// Serializes the tests, because the total covers all accounts of the process.
+    static TEST_LOCK: Mutex<()> = Mutex::new(());
 
-    fn payer(most: usize) -> Payer {
-        Payer(Some(Account::open(most, Stop::after(1, std::time::Duration::ZERO)).unwrap()))
+    fn new_account(limit: usize) -> MemoryAccount {
+        MemoryAccount(Some(AccountState::open(limit, QueryCancellation::timeout(1, std::time::Duration::ZERO)).unwrap()))
     }
 
-    fn grown(payer: &Payer, bytes: usize) -> std::result::Result<(), String> {
-        payer.pays(|| (taken(bytes), check()).1)
-    }
-
-    #[test]
-    fn bytes_are_of_whom_they_were_taken_for_whoever_gives_them_back() {
-        let _alone = ALONE.lock();
-        let (first, second) = (payer(MIB), payer(MIB));
-        let (outer, inner) = first.pays(|| (taken(100), second.pays(|| taken(30))));
-        assert_eq!((outer.slot().held(), inner.slot().held(), taken(5)), (100, 30, NOBODY));
-        second.pays(|| given_back(outer, 40));
-        std::thread::spawn(move || given_back(inner, 30)).join().unwrap();
-        assert_eq!((outer.slot().held(), inner.slot().held(), held()), (60, 0, 60));
+    fn grow(account: &MemoryAccount, bytes: usize) -> std::result::Result<(), String> {
+        account.charge(|| (record_alloc(bytes), check()).1)
     }
 
     #[test]
-    fn what_outlives_its_account_is_not_taken_from_the_next_in_that_place() {
-        let _alone = ALONE.lock();
-        let cached = payer(MIB).pays(|| taken(100));
-        assert_eq!(held(), 0);
-        let place = |payer: &Payer| payer.0.as_ref().unwrap().tag.0 as usize % SLOTS;
-        let next = std::iter::repeat_with(|| payer(MIB)).find(|next| place(next) == cached.0 as usize % SLOTS).unwrap();
-        next.pays(|| taken(500));
-        given_back(cached, 100);
-        assert_eq!(held(), 500);
+    fn frees_are_credited_to_the_allocating_account() {
+        let _lock = TEST_LOCK.lock();
+        let (first, second) = (new_account(MIB), new_account(MIB));
+        let (outer, inner) = first.charge(|| (record_alloc(100), second.charge(|| record_alloc(30))));
+        assert_eq!((outer.slot().used_bytes(), inner.slot().used_bytes(), record_alloc(5)), (100, 30, NO_ACCOUNT));
+        second.charge(|| record_dealloc(outer, 40));
+        std::thread::spawn(move || record_dealloc(inner, 30)).join().unwrap();
+        assert_eq!((outer.slot().used_bytes(), inner.slot().used_bytes(), total_used_bytes()), (60, 0, 60));
     }
 
     #[test]
-    fn near_the_bound_the_large_one_fails_and_the_small_one_goes_on() {
-        let _alone = ALONE.lock();
-        let (large, small) = (payer(100 * MIB), payer(100 * MIB));
-        assert!(grown(&large, 80 * MIB).is_ok());
-        assert!(grown(&small, 15 * MIB).is_ok());
-        assert!(grown(&large, 4 * MIB).is_err());
+    fn late_free_does_not_affect_a_reused_slot() {
+        let _lock = TEST_LOCK.lock();
+        let cached = new_account(MIB).charge(|| record_alloc(100));
+        assert_eq!(total_used_bytes(), 0);
+        let slot_index = |account: &MemoryAccount| account.0.as_ref().unwrap().id.0 as usize % SLOTS;
+        let next = std::iter::repeat_with(|| new_account(MIB)).find(|next| slot_index(next) == cached.0 as usize % SLOTS).unwrap();
+        next.charge(|| record_alloc(500));
+        record_dealloc(cached, 100);
+        assert_eq!(total_used_bytes(), 500);
+    }
+
+    #[test]
+    fn largest_account_fails_first_near_the_limit() {
+        let _lock = TEST_LOCK.lock();
+        let (large, small) = (new_account(100 * MIB), new_account(100 * MIB));
+        assert!(grow(&large, 80 * MIB).is_ok());
+        assert!(grow(&small, 15 * MIB).is_ok());
+        assert!(grow(&large, 4 * MIB).is_err());
         drop(large);
-        assert!(grown(&small, 70 * MIB).is_ok());
+        assert!(grow(&small, 70 * MIB).is_ok());
     }
 
     #[test]
-    fn beside_a_large_one_that_waits_nobody_grows_beyond_the_bound() {
-        let _alone = ALONE.lock();
-        let [waiting, next, tiny] = [(); 3].map(|()| payer(100 * MIB));
-        assert!(grown(&waiting, 90 * MIB).is_ok());
-        assert!(grown(&next, 11 * MIB).is_err());
-        assert!(grown(&tiny, MIB).is_ok());
+    fn limit_holds_while_the_largest_account_is_idle() {
+        let _lock = TEST_LOCK.lock();
+        let [waiting, next, tiny] = [(); 3].map(|()| new_account(100 * MIB));
+        assert!(grow(&waiting, 90 * MIB).is_ok());
+        assert!(grow(&next, 11 * MIB).is_err());
+        assert!(grow(&tiny, MIB).is_ok());
     }
 }

@@ -1,10 +1,10 @@
-//! What queries may hold.
+//! Memory management for queries.
 //!
-//! | file | answers |
+//! | Module | Contents |
 //! |---|---|
-//! | `pool` | who gets how much of `query_memory_bytes`, of those who ask |
-//! | `spill` | where they put what does not fit |
-//! | [`heap`] | what they really hold, by the allocator's count |
+//! | `pool` | divides `query_memory_bytes` among the operators that reserve memory |
+//! | `spill` | disk space for data that does not fit into memory |
+//! | `accounting` | actual usage, as counted by the allocator |
 
 pub mod heap;
 pub(crate) mod pool;

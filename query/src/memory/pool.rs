@@ -1,9 +1,13 @@
-//! Who gets how much of the memory of all queries.
+//! The memory pool shared by all queries of a node.
 //!
-//! Steps that can spill share evenly what the others leave, as in DataFusion's `FairSpillPool`. There they share all of it, so the scan below a
-//! full sort is refused its next batch; and among many of them a share is less than one batch, which nobody can spill. Here a quarter stays free for
-//! steps that cannot spill, and whoever holds little gets it while there is any. Nobody is made to give back: it spills when it next asks.
-//! A scan can neither spill nor do with less: it [waits](resize_when_free) for others to end.
+//! As in DataFusion's `FairSpillPool`, operators that can spill share evenly what the others leave.
+//! `FairSpillPool` shares all of it, so the scan below a full sort is denied its next batch; and
+//! with many spilling operators a share is smaller than one batch, which cannot be spilled. This
+//! pool keeps a quarter free for operators that cannot spill, and grants small reservations while
+//! any memory is left.
+//!
+//! Memory is never revoked: an operator spills when its next request fails. A scan can neither
+//! spill nor make do with less, so it [waits](resize_when_free) for others to finish.
 
 use std::fmt;
 use std::time::Duration;
@@ -14,133 +18,145 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-/// One of so many parts of the pool is not shared among steps that can spill.
-const FREE_PART: usize = 4;
-/// One of so many parts is little.
-const LITTLE_PART: usize = 16;
+/// The pool size divided by this number is withheld from operators that can spill.
+const HEADROOM_DIVISOR: usize = 4;
+/// A reservation up to the pool size divided by this number counts as small.
+const SMALL_RESERVATION_DIVISOR: usize = 16;
 
-/// How long a scan waits at a time. There is no queue: whoever asks for less may come first.
-const PATIENCE: Duration = Duration::from_secs(20);
-/// The same while nobody gives anything back: those who hold it may be waiting for this scan.
-const STANDSTILL: Duration = Duration::from_secs(2);
+/// Maximum time that a scan waits for one reservation. There is no queue, so a smaller request may
+/// overtake it.
+const MAX_WAIT: Duration = Duration::from_secs(20);
+/// Maximum wait while no memory is released, because the holders may themselves be waiting for this
+/// scan.
+const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What DataFusion calls the merge of a sort's files. It takes as many at once as it gets room for, so it leaves the free part once it has as much.
-const MERGE: &str = "ExternalSorterMerge";
+/// DataFusion's consumer name for the merge of a sort's spill files. The merge opens as many files
+/// as it gets memory for, so it must leave the withheld share alone once it holds that much.
+const SORT_MERGE_CONSUMER: &str = "ExternalSorterMerge";
 
-/// The pool of a node.
+/// A node's query memory pool.
 #[derive(Debug)]
-pub(crate) struct Pool {
-    bytes: usize,
-    taken: Mutex<Taken>,
-    given_back: Notify,
+pub(crate) struct QueryMemoryPool {
+    capacity: usize,
+    usage: Mutex<PoolUsage>,
+    released: Notify,
 }
 
 #[derive(Debug, Default)]
-struct Taken {
-    /// Steps that can spill.
-    spillers: usize,
-    /// Their bytes.
+struct PoolUsage {
+    /// Number of registered consumers that can spill.
+    spillable_consumers: usize,
+    /// Bytes reserved by consumers that can spill.
     spillable: usize,
-    /// Those of all others.
+    /// Bytes reserved by all other consumers.
     unspillable: usize,
 }
 
-impl Taken {
-    fn like(&mut self, reservation: &MemoryReservation) -> &mut usize {
+impl PoolUsage {
+    fn counter_for(&mut self, reservation: &MemoryReservation) -> &mut usize {
         if reservation.consumer().can_spill() { &mut self.spillable } else { &mut self.unspillable }
     }
 }
 
-impl Pool {
-    pub(crate) fn new(bytes: usize) -> Pool {
-        Pool { bytes, taken: Mutex::default(), given_back: Notify::new() }
+impl QueryMemoryPool {
+    pub(crate) fn new(capacity: usize) -> QueryMemoryPool {
+        QueryMemoryPool { capacity, usage: Mutex::default(), released: Notify::new() }
     }
 
-    /// By how much it may grow.
-    fn room(&self, taken: &Taken, reservation: &MemoryReservation) -> usize {
-        let free = self.bytes.saturating_sub(taken.spillable + taken.unspillable);
-        if reservation.consumer().name().starts_with(MERGE) {
-            let part = self.bytes / FREE_PART;
-            return free.saturating_sub(part).max(part.saturating_sub(reservation.size()).min(free));
+    /// Returns the number of bytes by which `reservation` may grow.
+    fn available_for(&self, usage: &PoolUsage, reservation: &MemoryReservation) -> usize {
+        let free = self.capacity.saturating_sub(usage.spillable + usage.unspillable);
+        if reservation.consumer().name().starts_with(SORT_MERGE_CONSUMER) {
+            let headroom = self.capacity / HEADROOM_DIVISOR;
+            return free.saturating_sub(headroom).max(headroom.saturating_sub(reservation.size()).min(free));
         }
         if !reservation.consumer().can_spill() {
             return free;
         }
-        let shared = self.bytes.saturating_sub(taken.unspillable);
-        let share = (shared - shared / FREE_PART) / taken.spillers.max(1);
-        let beyond = match reservation.size() {
+        let shared = self.capacity.saturating_sub(usage.unspillable);
+        let share = (shared - shared / HEADROOM_DIVISOR) / usage.spillable_consumers.max(1);
+        let small_allowance = match reservation.size() {
             0 => free,
-            held => (self.bytes / LITTLE_PART).saturating_sub(held).min(free.saturating_sub(shared / FREE_PART)),
+            held => (self.capacity / SMALL_RESERVATION_DIVISOR).saturating_sub(held).min(free.saturating_sub(shared / HEADROOM_DIVISOR)),
         };
-        share.saturating_sub(reservation.size()).max(beyond)
+        share.saturating_sub(reservation.size()).max(small_allowance)
     }
 }
 
-/// Has a reservation of this pool hold so many bytes, once others have given them back. Fails at once where they are more than there is, else when
-/// [`PATIENCE`] or the time that is `left` would be over.
-pub(crate) async fn resize_when_free(pool: &dyn MemoryPool, reservation: &MemoryReservation, bytes: usize, left: Duration) -> Result<()> {
-    let Some(pool) = pool.downcast_ref::<Pool>().filter(|pool| bytes <= pool.bytes) else { return reservation.try_resize(bytes) };
-    // The asker is to hear what was lacking, not that time is over.
-    let end = Instant::now() + PATIENCE.min(left - left / 8);
+/// Resizes `reservation` to `bytes`, waiting for other consumers to release memory if necessary.
+///
+/// Fails immediately if `bytes` exceeds the pool size. Otherwise fails after [`MAX_WAIT`], after
+/// [`STALL_TIMEOUT`] without progress, or shortly before `time_remaining` runs out.
+pub(crate) async fn resize_when_free(
+    pool: &dyn MemoryPool,
+    reservation: &MemoryReservation,
+    bytes: usize,
+    time_remaining: Duration,
+) -> Result<()> {
+    let Some(pool) = pool.downcast_ref::<QueryMemoryPool>().filter(|pool| bytes <= pool.capacity) else {
+        return reservation.try_resize(bytes);
+    };
+    // Stop before the deadline, so that the client gets a memory error rather than a timeout.
+    let deadline = Instant::now() + MAX_WAIT.min(time_remaining - time_remaining / 8);
     loop {
-        let given_back = pool.given_back.notified();
-        let Err(refused) = reservation.try_resize(bytes) else { return Ok(()) };
+        let released = pool.released.notified();
+        let Err(error) = reservation.try_resize(bytes) else { return Ok(()) };
         let now = Instant::now();
-        if now >= end || timeout_at(end.min(now + STANDSTILL), given_back).await.is_err() {
-            return Err(refused);
+        if now >= deadline || timeout_at(deadline.min(now + STALL_TIMEOUT), released).await.is_err() {
+            return Err(error);
         }
     }
 }
 
-impl MemoryPool for Pool {
+impl MemoryPool for QueryMemoryPool {
     fn name(&self) -> &str {
         "query_memory_bytes"
     }
 
     fn register(&self, consumer: &MemoryConsumer) {
-        self.taken.lock().spillers += usize::from(consumer.can_spill());
+        self.usage.lock().spillable_consumers += usize::from(consumer.can_spill());
     }
 
     fn unregister(&self, consumer: &MemoryConsumer) {
-        self.taken.lock().spillers -= usize::from(consumer.can_spill());
+        self.usage.lock().spillable_consumers -= usize::from(consumer.can_spill());
     }
 
     fn grow(&self, reservation: &MemoryReservation, bytes: usize) {
-        *self.taken.lock().like(reservation) += bytes;
+        *self.usage.lock().counter_for(reservation) += bytes;
     }
 
     fn shrink(&self, reservation: &MemoryReservation, bytes: usize) {
-        *self.taken.lock().like(reservation) -= bytes;
-        self.given_back.notify_waiters();
+        *self.usage.lock().counter_for(reservation) -= bytes;
+        self.released.notify_waiters();
     }
 
     fn try_grow(&self, reservation: &MemoryReservation, bytes: usize) -> Result<()> {
-        let mut taken = self.taken.lock();
-        let room = self.room(&taken, reservation);
-        if bytes <= room {
-            *taken.like(reservation) += bytes;
+        let mut usage = self.usage.lock();
+        let available = self.available_for(&usage, reservation);
+        if bytes <= available {
+            *usage.counter_for(reservation) += bytes;
             return Ok(());
         }
-        let [held, wanted, room] = [reservation.size(), bytes, room].map(human_readable_size);
-        let step = reservation.consumer().name();
+        let [held, requested, available] = [reservation.size(), bytes, available].map(human_readable_size);
+        let consumer = reservation.consumer().name();
         Err(resources_datafusion_err!(
-            "{step} holds {held} and wants {wanted} more, but gets {room} of {self}: ask for less, or raise that"
+            "{consumer} holds {held} and requested {requested} more, but only {available} of {self} is available: narrow the query, or raise that setting"
         ))
     }
 
     fn reserved(&self) -> usize {
-        let taken = self.taken.lock();
-        taken.spillable + taken.unspillable
+        let usage = self.usage.lock();
+        usage.spillable + usage.unspillable
     }
 
     fn memory_limit(&self) -> MemoryLimit {
-        MemoryLimit::Finite(self.bytes)
+        MemoryLimit::Finite(self.capacity)
     }
 }
 
-impl fmt::Display for Pool {
+impl fmt::Display for QueryMemoryPool {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} ({})", self.name(), human_readable_size(self.bytes))
+        write!(f, "{} ({})", self.name(), human_readable_size(self.capacity))
     }
 }
 
@@ -152,14 +168,14 @@ mod tests {
 
     use super::*;
 
-    fn steps<const N: usize>(pool: &Arc<dyn MemoryPool>, can_spill: bool) -> [MemoryReservation; N] {
+    fn reservations<const N: usize>(pool: &Arc<dyn MemoryPool>, can_spill: bool) -> [MemoryReservation; N] {
         [(); N].map(|()| MemoryConsumer::new("step").with_can_spill(can_spill).register(pool))
     }
 
     #[test]
-    fn sorts_that_are_full_leave_room_for_their_scan() {
-        let pool: Arc<dyn MemoryPool> = Arc::new(Pool::new(1_600));
-        let (sorts, [scan]) = (steps::<2>(&pool, true), steps(&pool, false));
+    fn full_sorts_leave_memory_for_their_scan() {
+        let pool: Arc<dyn MemoryPool> = Arc::new(QueryMemoryPool::new(1_600));
+        let (sorts, [scan]) = (reservations::<2>(&pool, true), reservations(&pool, false));
         for sort in &sorts {
             while sort.try_grow(10).is_ok() {}
             assert_eq!(sort.size(), 600);
@@ -171,26 +187,26 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_scan_waits_for_others_to_end_but_not_for_those_who_stand_still() {
-        let pool: Arc<dyn MemoryPool> = Arc::new(Pool::new(1_000));
-        let [first, second, third] = steps(&pool, false);
-        let left = 10 * PATIENCE;
+    async fn scan_waits_only_while_memory_is_being_released() {
+        let pool: Arc<dyn MemoryPool> = Arc::new(QueryMemoryPool::new(1_000));
+        let [first, second, third] = reservations(&pool, false);
+        let time_remaining = 10 * MAX_WAIT;
         first.grow(900);
-        assert!(matches!(resize_when_free(&*pool, &second, 1_001, left).now_or_never(), Some(Err(_))));
-        let mut waiting = Box::pin(resize_when_free(&*pool, &second, 600, left));
+        assert!(matches!(resize_when_free(&*pool, &second, 1_001, time_remaining).now_or_never(), Some(Err(_))));
+        let mut waiting = Box::pin(resize_when_free(&*pool, &second, 600, time_remaining));
         for _ in 0..4 {
             assert!(futures::poll!(&mut waiting).is_pending());
             first.shrink(125);
         }
         assert!(waiting.await.is_ok());
-        assert!(resize_when_free(&*pool, &third, 1, left).await.is_err());
+        assert!(resize_when_free(&*pool, &third, 1, time_remaining).await.is_err());
         assert_eq!(pool.reserved(), 1_000);
     }
 
     #[test]
-    fn one_of_many_gets_a_batch_that_is_more_than_its_share() {
-        let pool: Arc<dyn MemoryPool> = Arc::new(Pool::new(1_600));
-        let sorts = steps::<100>(&pool, true);
+    fn first_batch_may_exceed_the_fair_share() {
+        let pool: Arc<dyn MemoryPool> = Arc::new(QueryMemoryPool::new(1_600));
+        let sorts = reservations::<100>(&pool, true);
         while sorts[0].try_grow(20).is_ok() {}
         assert_eq!(sorts[0].size(), 100);
         assert!(sorts[1].try_grow(1_400).is_ok());

@@ -1,4 +1,5 @@
-//! The form of a statement: its tokens without the values that a plan may do without.
+//! Statement fingerprints: a statement's tokens without the literals that can be substituted in a
+//! cached plan.
 
 use std::sync::Arc;
 
@@ -9,100 +10,107 @@ use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan};
 use model::Timestamp;
 use model::schema::TIME_COLUMN;
 
-/// Bytes of a text that is worth keeping.
-pub(crate) const MAX_TEXT_BYTES: usize = 4_096;
+/// Maximum length in bytes of a statement that is worth caching.
+pub(crate) const MAX_CACHED_SQL_BYTES: usize = 4_096;
 
-/// A statement without its values: what `tag = 'value'` and `time >= 'value'` compare with is taken out.
+/// A statement with the literals of `tag = 'value'` and `time >= 'value'` comparisons replaced by
+/// placeholders.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Form {
+pub(crate) struct Fingerprint {
     database: Arc<str>,
-    /// A plan over other databases must not answer one who may see this one only.
-    only: Option<Arc<str>>,
+    /// The token's database restriction. A plan that reads other databases must not be served to a
+    /// restricted client.
+    only_database: Option<Arc<str>>,
     tokens: Vec<Token>,
 }
 
-/// The values that were taken out, in their order.
-pub(crate) type Values = Vec<Value>;
+/// The literals extracted from a statement, in order of appearance.
+pub(crate) type LiteralValues = Vec<LiteralValue>;
 
-/// What a column is compared with.
+/// A literal that a column is compared with.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Value {
+pub(crate) enum LiteralValue {
     Tag(String),
-    /// The first or the last time that is wanted, from a text or so long before now. The text counts, too: what is called like the
-    /// time may be none.
+    /// A lower or upper time bound, given as a timestamp or relative to `now()`. The text is kept
+    /// too, because a column named `time` need not be the time column.
     Time {
-        at: i64,
-        is_first: bool,
+        timestamp: i64,
+        is_lower_bound: bool,
         text: String,
         from_now: bool,
     },
 }
 
-/// Stands for a value that was taken out; no text has it.
-const TAKEN_OUT: &str = "\0";
+/// Placeholder for an extracted literal. It cannot occur in a statement.
+const PLACEHOLDER: &str = "\0";
 
-impl Form {
-    /// The form of a statement about this database, of one who may see `only` that one, and its values; `None`: it is not worth keeping.
-    pub(crate) fn of(
+impl Fingerprint {
+    /// Returns the fingerprint and the literals of a statement, or `None` if it is too long to
+    /// cache. `only_database` is the token's database restriction.
+    pub(crate) fn from_statement(
         database: &Arc<str>,
-        only: Option<&Arc<str>>,
+        only_database: Option<&Arc<str>>,
         tokens: &[TokenWithSpan],
         sql: &str,
         now: Timestamp,
-    ) -> Option<(Form, Values)> {
-        if sql.len() > MAX_TEXT_BYTES {
+    ) -> Option<(Fingerprint, LiteralValues)> {
+        if sql.len() > MAX_CACHED_SQL_BYTES {
             return None;
         }
-        let mut form = Form { database: database.clone(), only: only.cloned(), tokens: Vec::with_capacity(tokens.len()) };
-        let mut values = Values::new();
+        let mut fingerprint =
+            Fingerprint { database: database.clone(), only_database: only_database.cloned(), tokens: Vec::with_capacity(tokens.len()) };
+        let mut values = LiteralValues::new();
         for token in tokens {
             let value = match &token.token {
-                Token::SingleQuotedString(text) => Value::of(&form.tokens, text, now),
+                Token::SingleQuotedString(text) => LiteralValue::from_literal(&fingerprint.tokens, text, now),
                 _ => None,
             };
-            // Of two first times one decides, and which depends on both.
-            let value = value.filter(|value| !values.iter().any(|other| value.bounds_like(other)));
-            form.tokens.push(if value.is_some() { Token::Placeholder(TAKEN_OUT.to_owned()) } else { token.token.clone() });
+            // Extract only one bound of each kind: which of two applies depends on both values.
+            let value = value.filter(|value| !values.iter().any(|other| value.is_same_bound_kind(other)));
+            fingerprint.tokens.push(if value.is_some() { Token::Placeholder(PLACEHOLDER.to_owned()) } else { token.token.clone() });
             values.extend(value);
         }
-        Some((form, values))
+        Some((fingerprint, values))
     }
 }
 
-impl Value {
-    /// What a text after these tokens is, if a plan may do without it.
-    fn of(before: &[Token], text: &str, now: Timestamp) -> Option<Value> {
-        let (column, op, at, from_now) = match before {
-            [.., Token::Word(_), Token::Eq] => return Some(Value::Tag(text.to_owned())),
+impl LiteralValue {
+    /// Classifies the string literal `text` that follows the tokens `before`. Returns `None` if it
+    /// cannot be substituted.
+    fn from_literal(before: &[Token], text: &str, now: Timestamp) -> Option<LiteralValue> {
+        let (column, op, timestamp, from_now) = match before {
+            [.., Token::Word(_), Token::Eq] => return Some(LiteralValue::Tag(text.to_owned())),
             [.., Token::Word(column), op] => (column, op, string_to_datetime(&Utc, text).ok()?.timestamp_nanos_opt()?, false),
             [.., Token::Word(column), op, Token::Word(clock), Token::LParen, Token::RParen, Token::Minus, Token::Word(unit)]
                 if clock.value.eq_ignore_ascii_case("now") && unit.keyword == Keyword::INTERVAL =>
             {
-                (column, op, before_now(now, text)?, true)
+                (column, op, subtract_interval(now, text)?, true)
             }
             _ => return None,
         };
-        let is_first = match op {
+        let is_lower_bound = match op {
             Token::Gt | Token::GtEq => true,
             Token::Lt | Token::LtEq => false,
             _ => return None,
         };
-        (column.value == TIME_COLUMN).then(|| Value::Time { at, is_first, text: text.to_owned(), from_now })
+        (column.value == TIME_COLUMN).then(|| LiteralValue::Time { timestamp, is_lower_bound, text: text.to_owned(), from_now })
     }
 
     pub(super) fn is_time(&self) -> bool {
-        matches!(self, Value::Time { .. })
+        matches!(self, LiteralValue::Time { .. })
     }
 
-    /// Whether both are first times, or both last ones.
-    fn bounds_like(&self, other: &Value) -> bool {
-        matches!((self, other), (Value::Time { is_first: a, .. }, Value::Time { is_first: b, .. }) if a == b)
+    /// Returns whether both are lower time bounds or both are upper time bounds.
+    fn is_same_bound_kind(&self, other: &LiteralValue) -> bool {
+        matches!((self, other), (LiteralValue::Time { is_lower_bound: a, .. }, LiteralValue::Time { is_lower_bound: b, .. }) if a == b)
     }
 }
 
-/// The instant so long before now; `None` where months make that depend on the calendar, and where a number has no unit: planning takes
-/// it for seconds, or for the unit that follows the text.
-fn before_now(now: Timestamp, interval: &str) -> Option<i64> {
+/// Returns `now` minus `interval`, in nanoseconds.
+///
+/// Returns `None` for months, whose length depends on the calendar, and for a number without a
+/// unit, which the planner interprets as seconds or as the unit that follows the string.
+fn subtract_interval(now: Timestamp, interval: &str) -> Option<i64> {
     if !interval.ends_with(char::is_alphabetic) {
         return None;
     }

@@ -1,22 +1,26 @@
-//! Plans of questions about one device, kept by their form: planning costs more than looking one device up.
+//! Cache of physical plans for single-device queries, for which planning costs more than execution.
 //!
-//! The form of a statement is its tokens without the values that tags and the time are compared with (`device_id = '…'`,
-//! `time >= '…'`), so that a plan made for one device and one day serves the next: the values are put into its filter and into
-//! what its scan prunes by. That is done only once it was seen to give what planning gives: when a form comes with other values,
-//! it is planned once more, and the two plans must be the same. Two examples do not prove it for a third value where planning
-//! decides by the value, as for `device_id = '…' AND device_id != 'p3'`; so nothing else may be said about the tag that it is
-//! compared with, nor about the time in the filter, and several instants must lie between the first time and the last.
+//! The key is the statement's fingerprint: its tokens without the literals that tags and the time
+//! are compared with (`device_id = '…'`, `time >= '…'`). A plan for one device and day serves the
+//! next after the new literals are bound into its filter and its scan's pruning bounds.
 //!
-//! A plan is kept only if it says the same whenever it runs: no function that reads the clock, but for `time >= now() - INTERVAL
-//! '…'`, whose time is a value like others; no parameter, no system table, and only steps that forget an earlier run. It holds no
-//! view: read points are taken when it runs. It is good for one catalog version and one shard map; the pruned time span and shards
-//! in it depend on nothing else.
+//! Binding is only used once it has been verified. When a fingerprint first arrives with different
+//! literals, it is planned again, and the result must equal the rebound plan. Two samples prove
+//! nothing if planning depends on the value, as for `device_id = '…' AND device_id != 'p3'`.
+//! Therefore the statement may not use the compared tag anywhere else, the filter may not use the
+//! time anywhere else, and the time range must span several timestamps.
 //!
-//! | file | answers |
+//! Only deterministic plans are cached. They may not call a function that reads the clock (except
+//! in `time >= now() - INTERVAL '…'`, which is treated as a literal), use parameters or system
+//! tables, or contain operators whose state cannot be reset. A cached plan holds no read view;
+//! these are acquired when it runs. It is valid for one catalog version and one shard map, which is
+//! all that its pruned time range and shards depend on.
+//!
+//! | Module | Contents |
 //! |---|---|
-//! | `form` | the form of a statement, and its values |
-//! | `repeatable` | which plans may serve again, and with which other values |
-//! | `put_in` | a plan with other values |
+//! | `fingerprint` | the fingerprint and the literals of a statement |
+//! | `cacheability` | checks whether a plan can be reused, and with which literals |
+//! | `bind` | substitutes new literals into a plan |
 
 mod form;
 mod put_in;
@@ -35,101 +39,137 @@ use datafusion::physical_plan::{ExecutionPlan, displayable};
 use model::Epoch;
 use parking_lot::Mutex;
 
-use crate::scope::Scope;
+use crate::scope::QueryContext;
 
-pub(crate) use self::form::{Form, MAX_TEXT_BYTES, Value, Values};
-use self::put_in::{are_apart, with_values};
-use self::repeatable::{compared_once, has_small_constants, runs_again, timeless};
+pub(crate) use self::form::{Fingerprint, LiteralValue, LiteralValues, MAX_CACHED_SQL_BYTES};
+use self::put_in::{are_distinguishable, bind_literals};
+use self::repeatable::{are_compared_once, has_small_constants, is_deterministic, is_resettable};
 
-/// Plans kept; beyond that all are forgotten, which costs each one planning.
-const KEPT: usize = 1_024;
-/// The same for the columns of all their steps, each of which takes some hundred bytes.
-const KEPT_COLUMNS: usize = 128 << 10;
+/// Maximum number of cached plans. A full cache is cleared, which costs one planning pass per
+/// fingerprint.
+const MAX_PLANS: usize = 1_024;
+/// Maximum number of columns over all operators of all cached plans. Each takes a few hundred
+/// bytes.
+const MAX_TOTAL_COLUMNS: usize = 128 << 10;
 
-/// The plans.
+/// Cached plans by fingerprint.
 #[derive(Default)]
 pub(crate) struct PlanCache {
-    plans: Mutex<HashMap<Form, Kept>>,
+    plans: Mutex<HashMap<Fingerprint, CachedPlan>>,
     options: ConfigOptions,
 }
 
 impl PlanCache {
-    /// The plan of a form with these values, for one run, if it still holds.
-    pub(crate) fn get(&self, scope: &Scope, form: &Form, values: &Values) -> Option<Arc<dyn ExecutionPlan>> {
+    /// Returns a plan for one execution with `values` bound, if a valid one is cached.
+    pub(crate) fn get(
+        &self,
+        query_ctx: &QueryContext,
+        fingerprint: &Fingerprint,
+        values: &LiteralValues,
+    ) -> Option<Arc<dyn ExecutionPlan>> {
         let (plan, from) = {
             let plans = self.plans.lock();
-            let kept = plans.get(form).filter(|kept| kept.holds(scope))?;
-            if kept.values.iter().zip(values).zip(&kept.proven).any(|((from, to), proven)| from != to && !proven) {
+            let cached = plans.get(fingerprint).filter(|cached| cached.is_valid_for(query_ctx))?;
+            if cached.values.iter().zip(values).zip(&cached.verified).any(|((from, to), verified)| from != to && !verified) {
                 return None;
             }
-            (kept.plan.clone(), kept.values.clone())
+            (cached.plan.clone(), cached.values.clone())
         };
-        let plan = if from == *values { plan } else { with_values(scope, plan, &from, values)? };
-        self.anew(plan).ok()
+        let plan = if from == *values { plan } else { bind_literals(query_ctx, plan, &from, values)? };
+        self.reset_for_execution(plan).ok()
     }
 
-    /// The plan for one run. A sort with a limit tells the scans below it which rows it can still use; what it has told in one run would
-    /// lose rows in another, so each has its own sorts, and scans that listen to them.
-    fn anew(&self, plan: Arc<dyn ExecutionPlan>) -> Result<Arc<dyn ExecutionPlan>> {
+    /// Resets a plan for one execution.
+    ///
+    /// A sort with a limit passes a dynamic filter to the scans below it. A filter left over from
+    /// one execution would drop rows in the next, so each execution gets its own sorts, with the
+    /// scans linked to them.
+    fn reset_for_execution(&self, plan: Arc<dyn ExecutionPlan>) -> Result<Arc<dyn ExecutionPlan>> {
         FilterPushdown::new_post_optimization().optimize(reset_plan_states(plan)?, &self.options)
     }
 
-    /// Keeps a plan that has yet to run, if it is one that can be run again.
-    pub(crate) fn keep(&self, scope: &Scope, form: Form, values: Values, logical: &LogicalPlan, plan: &Arc<dyn ExecutionPlan>) {
-        if !timeless(logical, &values) || !runs_again(plan) || !has_small_constants(plan) {
+    /// Caches a plan that has not run yet, if it is reusable.
+    pub(crate) fn insert(
+        &self,
+        query_ctx: &QueryContext,
+        fingerprint: Fingerprint,
+        values: LiteralValues,
+        logical: &LogicalPlan,
+        plan: &Arc<dyn ExecutionPlan>,
+    ) {
+        if !is_deterministic(logical, &values) || !is_resettable(plan) || !has_small_constants(plan) {
             return;
         }
         let Ok(plan) = reset_plan_states(plan.clone()) else { return };
-        let columns = columns_of(&plan);
+        let columns = count_columns(&plan);
         let mut plans = self.plans.lock();
-        if plans.len() >= KEPT || plans.values().map(|kept| kept.columns).sum::<usize>() >= KEPT_COLUMNS {
+        if plans.len() >= MAX_PLANS || plans.values().map(|cached| cached.columns).sum::<usize>() >= MAX_TOTAL_COLUMNS {
             plans.clear();
         }
-        let proven = match plans.get(&form).filter(|kept| kept.holds(scope)) {
-            // Several have planned it at once, or it is of no use to others.
-            Some(kept) if kept.values == values || !are_apart(&values) => return,
-            Some(kept) => kept.proven_by(scope, &values, logical, &plan),
+        let verified = match plans.get(&fingerprint).filter(|cached| cached.is_valid_for(query_ctx)) {
+            // Either it was planned concurrently, or its literals are unsuitable for binding.
+            Some(cached) if cached.values == values || !are_distinguishable(&values) => return,
+            Some(cached) => cached.verify_binding(query_ctx, &values, logical, &plan),
             None => vec![false; values.len()],
         };
-        plans.insert(form, Kept { plan, columns, values, proven, catalog: scope.catalog.version, shard_map: scope.map.epoch });
+        plans.insert(
+            fingerprint,
+            CachedPlan {
+                plan,
+                columns,
+                values,
+                verified,
+                catalog_version: query_ctx.catalog.version,
+                shard_map_epoch: query_ctx.shard_map.epoch,
+            },
+        );
     }
 }
 
-struct Kept {
-    /// As it was before it ran.
+struct CachedPlan {
+    /// The plan in its state before execution.
     plan: Arc<dyn ExecutionPlan>,
-    /// Of all its steps.
+    /// Total number of columns over all operators.
     columns: usize,
-    values: Values,
-    /// Of each value, whether the plan of another was found to be this one with that put in.
-    proven: Vec<bool>,
-    catalog: u64,
-    shard_map: Epoch,
+    values: LiteralValues,
+    /// For each literal, whether binding another value was verified to give the same plan as
+    /// planning.
+    verified: Vec<bool>,
+    catalog_version: u64,
+    shard_map_epoch: Epoch,
 }
 
-impl Kept {
-    fn holds(&self, scope: &Scope) -> bool {
-        self.catalog == scope.catalog.version && self.shard_map == scope.map.epoch
+impl CachedPlan {
+    fn is_valid_for(&self, query_ctx: &QueryContext) -> bool {
+        self.catalog_version == query_ctx.catalog.version && self.shard_map_epoch == query_ctx.shard_map.epoch
     }
 
-    /// Of each value, whether it may be another one, now that the same form was planned with these.
-    fn proven_by(&self, scope: &Scope, values: &Values, logical: &LogicalPlan, plan: &Arc<dyn ExecutionPlan>) -> Vec<bool> {
-        let others: Vec<bool> = self.values.iter().zip(values).map(|(from, to)| from != to).collect();
-        let has_other_times = values.iter().zip(&others).any(|(value, other)| *other && value.is_time());
-        let compared = values.iter().zip(&others).filter(|(value, other)| **other || (has_other_times && value.is_time()));
-        let is_same = compared_once(logical, &compared.map(|(value, _)| value).collect::<Vec<_>>())
-            && with_values(scope, self.plan.clone(), &self.values, values).is_some_and(|put_in| shown(&put_in) == shown(plan));
+    /// Compares this entry with `plan`, which was freshly planned with `values`, and returns for
+    /// each literal whether it may now be rebound.
+    fn verify_binding(
+        &self,
+        query_ctx: &QueryContext,
+        values: &LiteralValues,
+        logical: &LogicalPlan,
+        plan: &Arc<dyn ExecutionPlan>,
+    ) -> Vec<bool> {
+        let changed: Vec<bool> = self.values.iter().zip(values).map(|(from, to)| from != to).collect();
+        let has_changed_times = values.iter().zip(&changed).any(|(value, is_changed)| *is_changed && value.is_time());
+        let compared = values.iter().zip(&changed).filter(|(value, is_changed)| **is_changed || (has_changed_times && value.is_time()));
+        let is_same = are_compared_once(logical, &compared.map(|(value, _)| value).collect::<Vec<_>>())
+            && bind_literals(query_ctx, self.plan.clone(), &self.values, values)
+                .is_some_and(|rebound| display_plan(&rebound) == display_plan(plan));
         match is_same {
-            true => others.iter().zip(&self.proven).map(|(other, proven)| *other || *proven).collect(),
+            true => changed.iter().zip(&self.verified).map(|(is_changed, verified)| *is_changed || *verified).collect(),
             false => vec![false; values.len()],
         }
     }
 }
 
-fn columns_of(plan: &Arc<dyn ExecutionPlan>) -> usize {
-    plan.schema().fields().len() + plan.children().into_iter().map(columns_of).sum::<usize>()
+fn count_columns(plan: &Arc<dyn ExecutionPlan>) -> usize {
+    plan.schema().fields().len() + plan.children().into_iter().map(count_columns).sum::<usize>()
 }
 
-fn shown(plan: &Arc<dyn ExecutionPlan>) -> String {
+fn display_plan(plan: &Arc<dyn ExecutionPlan>) -> String {
     displayable(plan.as_ref()).indent(true).to_string()
 }

@@ -1,4 +1,4 @@
-//! Puts other values into a plan that was kept: into its filter, and into what its scan prunes by.
+//! Binds new literals into a cached plan: into its filter and its scan's pruning bounds.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -10,134 +10,145 @@ use datafusion::physical_expr::expressions::Literal;
 use datafusion::physical_plan::ExecutionPlan;
 use datafusion::physical_plan::filter::{FilterExec, FilterExecBuilder};
 
-use super::{Value, Values};
+use super::{LiteralValue, LiteralValues};
 use crate::prune;
-use crate::scope::Scope;
+use crate::scope::QueryContext;
 use crate::shard_scan::ShardScanExec;
 
-/// The plan with other values, where each that changes is found once in a filter and once in what its scan prunes by.
-pub(super) fn with_values(scope: &Scope, plan: Arc<dyn ExecutionPlan>, from: &Values, to: &Values) -> Option<Arc<dyn ExecutionPlan>> {
-    if from.len() != to.len() || !are_apart(from) || !are_apart(to) {
+/// Returns `plan` with the literals `from` replaced by `to`. Returns `None` unless each changed
+/// literal occurs exactly once in a filter and once in the pruning bounds.
+pub(super) fn bind_literals(
+    query_ctx: &QueryContext,
+    plan: Arc<dyn ExecutionPlan>,
+    from: &LiteralValues,
+    to: &LiteralValues,
+) -> Option<Arc<dyn ExecutionPlan>> {
+    if from.len() != to.len() || !are_distinguishable(from) || !are_distinguishable(to) {
         return None;
     }
-    let mut put_in = PutIn { scope, from, to, filtered: vec![0; from.len()], pruned: vec![0; from.len()] };
-    let plan = plan.transform_up(|step| put_in.step(step)).ok()?.data;
-    let is_in = |at: usize| from[at] == to[at] || (put_in.filtered[at], put_in.pruned[at]) == (1, 1);
-    (0..from.len()).all(is_in).then_some(plan)
+    let mut binder = LiteralBinder { query_ctx, from, to, filter_matches: vec![0; from.len()], pruning_matches: vec![0; from.len()] };
+    let plan = plan.transform_up(|operator| binder.operator(operator)).ok()?.data;
+    let is_bound = |index: usize| from[index] == to[index] || (binder.filter_matches[index], binder.pruning_matches[index]) == (1, 1);
+    (0..from.len()).all(is_bound).then_some(plan)
 }
 
-/// Whether a plan tells these values from each other: equal ones may have been simplified into each other, and where a single instant can
-/// pass, or none, nothing is left to sort.
-pub(super) fn are_apart(values: &Values) -> bool {
+/// Returns whether the literals can be identified in a plan.
+///
+/// Equal literals may have been merged by simplification, and a time range of at most one timestamp
+/// lets the planner remove a sort.
+pub(super) fn are_distinguishable(values: &LiteralValues) -> bool {
     let (mut first, mut last) = (i64::MIN, i64::MAX);
     for value in values {
         match value {
-            Value::Time { at, is_first: true, .. } => first = *at,
-            Value::Time { at, .. } => last = *at,
-            Value::Tag(_) => {}
+            LiteralValue::Time { timestamp: at, is_lower_bound: true, .. } => first = *at,
+            LiteralValue::Time { timestamp: at, .. } => last = *at,
+            LiteralValue::Tag(_) => {}
         }
     }
     last.saturating_sub(first) > 2 && values.iter().collect::<HashSet<_>>().len() == values.len()
 }
 
-struct PutIn<'a> {
-    scope: &'a Scope,
-    from: &'a Values,
-    to: &'a Values,
-    /// How often each value was found in a filter.
-    filtered: Vec<usize>,
-    /// How often in what a scan prunes by.
-    pruned: Vec<usize>,
+struct LiteralBinder<'a> {
+    query_ctx: &'a QueryContext,
+    from: &'a LiteralValues,
+    to: &'a LiteralValues,
+    /// Number of occurrences of each literal in filters.
+    filter_matches: Vec<usize>,
+    /// Number of occurrences of each literal in pruning bounds.
+    pruning_matches: Vec<usize>,
 }
 
-impl PutIn<'_> {
-    fn step(&mut self, step: Arc<dyn ExecutionPlan>) -> Result<Transformed<Arc<dyn ExecutionPlan>>> {
-        if let Some(filter) = step.downcast_ref::<FilterExec>() {
+impl LiteralBinder<'_> {
+    fn operator(&mut self, operator: Arc<dyn ExecutionPlan>) -> Result<Transformed<Arc<dyn ExecutionPlan>>> {
+        if let Some(filter) = operator.downcast_ref::<FilterExec>() {
             let predicate = self.predicate(filter.predicate().clone())?;
             return Ok(Transformed::yes(Arc::new(FilterExecBuilder::from(filter).with_predicate(predicate).build()?)));
         }
-        if let Some(scan) = step.downcast_ref::<ShardScanExec>() {
+        if let Some(scan) = operator.downcast_ref::<ShardScanExec>() {
             return Ok(Transformed::yes(Arc::new(self.scan(scan)?)));
         }
         let mut found = false;
-        step.apply_expressions(&mut |expression| {
-            found |= expression.exists(|e| Ok(e.downcast_ref::<Literal>().is_some_and(|e| self.place(e.value()).is_some())))?;
+        operator.apply_expressions(&mut |expression| {
+            found |= expression.exists(|e| Ok(e.downcast_ref::<Literal>().is_some_and(|e| self.position_of(e.value()).is_some())))?;
             Ok(TreeNodeRecursion::Continue)
         })?;
         match found {
-            true => Err(cannot()),
-            false => Ok(Transformed::no(step)),
+            true => Err(bind_error()),
+            false => Ok(Transformed::no(operator)),
         }
     }
 
-    /// Which of the values that change a literal is.
-    fn place(&self, literal: &ScalarValue) -> Option<usize> {
-        let is = |from: &Value| match (from, literal) {
-            (Value::Time { at, .. }, ScalarValue::TimestampNanosecond(instant, _)) => *instant == Some(*at),
-            (Value::Tag(text), literal) => literal.try_as_str().flatten() == Some(text.as_str()),
+    /// Returns the position of the changed literal that equals `literal`.
+    fn position_of(&self, literal: &ScalarValue) -> Option<usize> {
+        let is_match = |from: &LiteralValue| match (from, literal) {
+            (LiteralValue::Time { timestamp: at, .. }, ScalarValue::TimestampNanosecond(value_ns, _)) => *value_ns == Some(*at),
+            (LiteralValue::Tag(text), literal) => literal.try_as_str().flatten() == Some(text.as_str()),
             _ => false,
         };
-        self.from.iter().zip(self.to).position(|(from, to)| from != to && is(from))
+        self.from.iter().zip(self.to).position(|(from, to)| from != to && is_match(from))
     }
 
     fn predicate(&mut self, predicate: Arc<dyn PhysicalExpr>) -> Result<Arc<dyn PhysicalExpr>> {
-        let put_in = predicate.transform_up(|expression| {
+        let bound = predicate.transform_up(|expression| {
             let Some(literal) = expression.downcast_ref::<Literal>() else { return Ok(Transformed::no(expression)) };
-            let Some(place) = self.place(literal.value()) else { return Ok(Transformed::no(expression)) };
-            self.filtered[place] += 1;
-            let value = match (literal.value(), &self.to[place]) {
-                (ScalarValue::Utf8(_), Value::Tag(text)) => ScalarValue::Utf8(Some(text.clone())),
-                (ScalarValue::Utf8View(_), Value::Tag(text)) => ScalarValue::Utf8View(Some(text.clone())),
-                (ScalarValue::LargeUtf8(_), Value::Tag(text)) => ScalarValue::LargeUtf8(Some(text.clone())),
-                (ScalarValue::TimestampNanosecond(_, zone), Value::Time { at, .. }) => {
+            let Some(position) = self.position_of(literal.value()) else { return Ok(Transformed::no(expression)) };
+            self.filter_matches[position] += 1;
+            let value = match (literal.value(), &self.to[position]) {
+                (ScalarValue::Utf8(_), LiteralValue::Tag(text)) => ScalarValue::Utf8(Some(text.clone())),
+                (ScalarValue::Utf8View(_), LiteralValue::Tag(text)) => ScalarValue::Utf8View(Some(text.clone())),
+                (ScalarValue::LargeUtf8(_), LiteralValue::Tag(text)) => ScalarValue::LargeUtf8(Some(text.clone())),
+                (ScalarValue::TimestampNanosecond(_, zone), LiteralValue::Time { timestamp: at, .. }) => {
                     ScalarValue::TimestampNanosecond(Some(*at), zone.clone())
                 }
-                _ => return Err(cannot()),
+                _ => return Err(bind_error()),
             };
             Ok(Transformed::yes(Arc::new(Literal::new(value)) as Arc<dyn PhysicalExpr>))
         })?;
-        Ok(put_in.data)
+        Ok(bound.data)
     }
 
     fn scan(&mut self, scan: &ShardScanExec) -> Result<ShardScanExec> {
-        let mut parts = scan.parts().clone();
-        for tag in &mut parts.request.tags {
-            let places: Vec<usize> =
-                tag.values.iter().flatten().filter_map(|value| self.place(&ScalarValue::from(value.as_str()))).collect();
-            match (&places[..], &mut tag.values[..]) {
+        let mut scan_config = scan.config().clone();
+        for tag in &mut scan_config.request.tags {
+            let positions: Vec<usize> =
+                tag.values.iter().flatten().filter_map(|value| self.position_of(&ScalarValue::from(value.as_str()))).collect();
+            match (&positions[..], &mut tag.values[..]) {
                 ([], _) => {}
-                ([at], [value]) if let Value::Tag(text) = &self.to[*at] => {
-                    self.pruned[*at] += 1;
+                ([index], [value]) if let LiteralValue::Tag(text) = &self.to[*index] => {
+                    self.pruning_matches[*index] += 1;
                     *value = Some(text.clone());
                 }
-                _ => return Err(cannot()),
+                _ => return Err(bind_error()),
             }
         }
-        let (mut first, mut last) = parts.request.times.into_inner();
-        for (place, values) in self.from.iter().zip(self.to).enumerate().filter(|(_, (from, to))| from != to) {
-            let (Value::Time { at: from, is_first, .. }, Value::Time { at: to, .. }) = values else { continue };
+        let (mut first, mut last) = scan_config.request.times.into_inner();
+        for (position, values) in self.from.iter().zip(self.to).enumerate().filter(|(_, (from, to))| from != to) {
+            let (LiteralValue::Time { timestamp: from, is_lower_bound: is_first, .. }, LiteralValue::Time { timestamp: to, .. }) = values
+            else {
+                continue;
+            };
             let end = if *is_first { &mut first } else { &mut last };
-            // `>` and `<` leave out the instant itself.
-            let beyond = end.checked_sub(*from).filter(|beyond| (-1..=1).contains(beyond));
-            *end = beyond.and_then(|beyond| to.checked_add(beyond)).ok_or_else(cannot)?;
-            self.pruned[place] += 1;
+            // `>` and `<` exclude the timestamp itself.
+            let offset = end.checked_sub(*from).filter(|offset| (-1..=1).contains(offset));
+            *end = offset.and_then(|offset| to.checked_add(offset)).ok_or_else(bind_error)?;
+            self.pruning_matches[position] += 1;
         }
-        parts.request.times = first..=last;
-        let table = &parts.request.table;
-        let database = self.scope.catalog.databases.values().find(|d| d.id == table.database).ok_or_else(cannot)?;
-        let all = self.scope.map.ranges.iter().map(|range| range.shard).collect();
-        let shards = prune::shards_of_tags(database, table, &parts.request.tags, &self.scope.map, all);
-        if shards.len() != parts.shards.len() {
-            return Err(cannot());
+        scan_config.request.times = first..=last;
+        let table = &scan_config.request.table;
+        let database = self.query_ctx.catalog.databases.values().find(|d| d.id == table.database).ok_or_else(bind_error)?;
+        let all_shards = self.query_ctx.shard_map.ranges.iter().map(|range| range.shard).collect();
+        let shards = prune::shards_for_tags(database, table, &scan_config.request.tags, &self.query_ctx.shard_map, all_shards);
+        if shards.len() != scan_config.shards.len() {
+            return Err(bind_error());
         }
-        parts.versions = self.scope.versions(&shards);
-        parts.shards = shards;
-        parts.rows = Vec::new();
-        Ok(ShardScanExec::of(parts, self.scope.cluster.clone()))
+        scan_config.versions = self.query_ctx.range_versions(&shards);
+        scan_config.shards = shards;
+        scan_config.row_estimates = Vec::new();
+        Ok(ShardScanExec::new(scan_config, self.query_ctx.cluster.clone()))
     }
 }
 
-/// Ends an attempt to put values in; the statement is then planned.
-fn cannot() -> DataFusionError {
-    DataFusionError::Plan("the values cannot be put into the plan".to_owned())
+/// Returns the error that aborts binding. The statement is then planned normally.
+fn bind_error() -> DataFusionError {
+    DataFusionError::Plan("cannot bind the literals into the cached plan".to_owned())
 }

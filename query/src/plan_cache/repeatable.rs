@@ -1,4 +1,4 @@
-//! Which plans may serve again, and with which other values.
+//! Checks whether a plan can be cached, and which of its literals can be rebound.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,15 +14,16 @@ use datafusion::physical_plan::aggregates::AggregateExec;
 use datafusion::physical_plan::sorts::sort::SortExec;
 use model::schema::TIME_COLUMN;
 
-use super::{Value, Values};
-use crate::distribute::placement::shards_of;
-use crate::shard_scan::{ShardScanExec, changes};
-use crate::table::Table;
+use super::{LiteralValue, LiteralValues};
+use crate::distribute::placement::scanned_shards;
+use crate::shard_scan::{ShardScanExec, is_dynamic_filter};
+use crate::table::ShardedTable;
 
-/// Bytes that the constants of a kept plan may take together: a short text can say `repeat('x', 100000)` many times.
+/// Maximum total size in bytes of the constants in a cached plan. A short statement can contain
+/// `repeat('x', 100000)` many times.
 const MAX_CONSTANTS_BYTES: usize = 16 << 10;
-/// Steps without memory of an earlier run, or that forget it when their state is reset.
-const STATELESS: [&str; 11] = [
+/// Operators that have no state across executions, or that clear it when reset.
+const RESETTABLE_OPERATORS: [&str; 11] = [
     "ShardScanExec",
     "FilterExec",
     "ProjectionExec",
@@ -36,47 +37,53 @@ const STATELESS: [&str; 11] = [
     "EmptyExec",
 ];
 
-/// Whether the plan reads our tables only, and calls no function that answers differently another time but for the clock in these values.
-pub(super) fn timeless(plan: &LogicalPlan, values: &Values) -> bool {
-    let (mut timeless, mut clocks) = (true, 0);
-    let seen = plan.apply_with_subqueries(|node| {
-        timeless &= match node {
+/// Returns whether the plan reads only user tables and calls only immutable functions, apart from
+/// the `now()` calls that `values` account for.
+pub(super) fn is_deterministic(plan: &LogicalPlan, values: &LiteralValues) -> bool {
+    let (mut deterministic, mut now_calls) = (true, 0);
+    let result = plan.apply_with_subqueries(|node| {
+        deterministic &= match node {
             LogicalPlan::TableScan(scan) => {
-                source_as_provider(&scan.source).is_ok_and(|p| (p.as_ref() as &dyn std::any::Any).is::<Table>())
+                source_as_provider(&scan.source).is_ok_and(|p| (p.as_ref() as &dyn std::any::Any).is::<ShardedTable>())
             }
             LogicalPlan::Explain(_) | LogicalPlan::Analyze(_) | LogicalPlan::DescribeTable(_) => false,
             _ => true,
         };
         node.apply_expressions(|expr| {
-            expr.apply(|part| {
-                if let Expr::ScalarFunction(f) = part
+            expr.apply(|subexpr| {
+                if let Expr::ScalarFunction(f) = subexpr
                     && f.func.signature().volatility != Volatility::Immutable
                 {
-                    timeless &= f.name() == "now";
-                    clocks += 1;
+                    deterministic &= f.name() == "now";
+                    now_calls += 1;
                 }
                 Ok(TreeNodeRecursion::Continue)
             })
         })?;
-        Ok(if timeless { TreeNodeRecursion::Continue } else { TreeNodeRecursion::Stop })
+        Ok(if deterministic { TreeNodeRecursion::Continue } else { TreeNodeRecursion::Stop })
     });
-    timeless && seen.is_ok() && clocks == values.iter().filter(|value| matches!(value, Value::Time { from_now: true, .. })).count()
+    deterministic
+        && result.is_ok()
+        && now_calls == values.iter().filter(|value| matches!(value, LiteralValue::Time { from_now: true, .. })).count()
 }
 
-/// Whether each value is compared with one tag or with the time, in the one filter of the one scan, and nothing else is said of that
-/// tag, nor there of the time: then nothing in the statement can decide by the value. Columns that are only shown or sorted by say
-/// nothing, nor does what is made of the times that the filter leaves.
-pub(super) fn compared_once(plan: &LogicalPlan, values: &[&Value]) -> bool {
+/// Returns whether planning cannot depend on any of `values`.
+///
+/// Each must be compared with one tag or with the time, in the only filter directly above the only
+/// scan. That tag may not occur in any other expression, and the time may not occur elsewhere in
+/// the filter. Plain column references in projections and sorts do not count, nor do expressions
+/// over the time above the filter.
+pub(super) fn are_compared_once(plan: &LogicalPlan, values: &[&LiteralValue]) -> bool {
     let (mut filters, mut scans) = (0, 0);
     let mut compared = Vec::new();
-    let mut said: HashMap<String, usize> = HashMap::new();
-    let seen = plan.apply_with_subqueries(|node| {
+    let mut usage_counts: HashMap<String, usize> = HashMap::new();
+    let result = plan.apply_with_subqueries(|node| {
         match node {
             LogicalPlan::TableScan(_) => scans += 1,
             LogicalPlan::Filter(filter) => {
-                // Below a projection the column may have another name.
+                // Below a projection, the column may have a different name.
                 filters += if is_scan(&filter.input) { 1 } else { 2 };
-                compared.extend(split_conjunction(&filter.predicate).into_iter().filter_map(|part| column_of(part, values)));
+                compared.extend(split_conjunction(&filter.predicate).into_iter().filter_map(|subexpr| compared_column(subexpr, values)));
             }
             _ => {}
         }
@@ -84,11 +91,11 @@ pub(super) fn compared_once(plan: &LogicalPlan, values: &[&Value]) -> bool {
         node.apply_expressions(|expr| {
             let expr = expr.clone().unalias_nested().data;
             if !matches!(expr, Expr::Column(_)) {
-                expr.apply(|part| {
-                    if let Expr::Column(column) = part
+                expr.apply(|subexpr| {
+                    if let Expr::Column(column) = subexpr
                         && (is_filter || column.name != TIME_COLUMN)
                     {
-                        *said.entry(column.name.clone()).or_default() += 1;
+                        *usage_counts.entry(column.name.clone()).or_default() += 1;
                     }
                     Ok(TreeNodeRecursion::Continue)
                 })?;
@@ -97,8 +104,8 @@ pub(super) fn compared_once(plan: &LogicalPlan, values: &[&Value]) -> bool {
         })
     });
     let times = values.iter().filter(|value| value.is_time()).count();
-    let is_all = |column: &String| said[column] == if column == TIME_COLUMN { times } else { 1 };
-    seen.is_ok() && filters == 1 && scans == 1 && compared.len() == values.len() && compared.iter().all(is_all)
+    let is_only_use = |column: &String| usage_counts[column] == if column == TIME_COLUMN { times } else { 1 };
+    result.is_ok() && filters == 1 && scans == 1 && compared.len() == values.len() && compared.iter().all(is_only_use)
 }
 
 fn is_scan(plan: &LogicalPlan) -> bool {
@@ -109,54 +116,59 @@ fn is_scan(plan: &LogicalPlan) -> bool {
     }
 }
 
-/// The column that is compared with one of these values: `tag = 'value'`, `time >= 'value'`, `time >= now() - value`.
-fn column_of(expr: &Expr, values: &[&Value]) -> Option<String> {
+/// Returns the column that `expr` compares with one of `values`: `tag = 'value'`, `time >= 'value'`
+/// or `time >= now() - value`.
+fn compared_column(expr: &Expr, values: &[&LiteralValue]) -> Option<String> {
     let Expr::BinaryExpr(BinaryExpr { left, op, right }) = expr else { return None };
     let Expr::Column(column) = left.as_ref() else { return None };
-    let written = right.as_literal().and_then(|literal| literal.try_as_str().flatten());
-    let counts_back =
+    let literal_text = right.as_literal().and_then(|literal| literal.try_as_str().flatten());
+    let is_relative =
         matches!(right.as_ref(), Expr::BinaryExpr(BinaryExpr { op: Operator::Minus, right, .. }) if right.as_literal().is_some());
-    let is_compared = |value: &&Value| match (value, op) {
-        (Value::Tag(text), Operator::Eq) => written == Some(text.as_str()),
-        (Value::Time { text, from_now, .. }, Operator::Gt | Operator::GtEq | Operator::Lt | Operator::LtEq) => {
-            column.name == TIME_COLUMN && if *from_now { counts_back } else { written == Some(text.as_str()) }
+    let is_compared = |value: &&LiteralValue| match (value, op) {
+        (LiteralValue::Tag(text), Operator::Eq) => literal_text == Some(text.as_str()),
+        (LiteralValue::Time { text, from_now, .. }, Operator::Gt | Operator::GtEq | Operator::Lt | Operator::LtEq) => {
+            column.name == TIME_COLUMN && if *from_now { is_relative } else { literal_text == Some(text.as_str()) }
         }
         _ => false,
     };
     values.iter().any(is_compared).then(|| column.name.clone())
 }
 
-/// Whether all steps of a plan forget a run when their state is reset. Those that sort or group may only read one shard: a plan for
-/// several nodes may have to be made of the statement again.
-pub(super) fn runs_again(plan: &Arc<dyn ExecutionPlan>) -> bool {
-    let reads_one = shards_of(plan).len() < 2;
-    let forgets = |step: &Arc<dyn ExecutionPlan>| -> Result<bool> {
-        let sorts = step.is::<SortExec>();
-        // Any other step that has a filter which changes keeps what it has become.
-        let mut has_changing = false;
-        if !sorts && !step.is::<ShardScanExec>() {
-            step.apply_expressions(&mut |expression| {
-                has_changing |= changes(expression);
+/// Returns whether all operators of the plan can be reset for another execution.
+///
+/// A plan that sorts or aggregates must read at most one shard, because distributing it may require
+/// planning the statement again.
+pub(super) fn is_resettable(plan: &Arc<dyn ExecutionPlan>) -> bool {
+    let is_single_shard = scanned_shards(plan).len() < 2;
+    let can_reset = |operator: &Arc<dyn ExecutionPlan>| -> Result<bool> {
+        let is_sort = operator.is::<SortExec>();
+        // Any other operator with a dynamic filter keeps the filter's last value.
+        let mut has_dynamic_filter = false;
+        if !is_sort && !operator.is::<ShardScanExec>() {
+            operator.apply_expressions(&mut |expression| {
+                has_dynamic_filter |= is_dynamic_filter(expression);
                 Ok(TreeNodeRecursion::Continue)
             })?;
         }
-        Ok(!has_changing && (STATELESS.contains(&step.name()) || (reads_one && (sorts || step.is::<AggregateExec>()))))
+        Ok(!has_dynamic_filter
+            && (RESETTABLE_OPERATORS.contains(&operator.name()) || (is_single_shard && (is_sort || operator.is::<AggregateExec>()))))
     };
-    plan.exists(|step| Ok(!forgets(step)?)).is_ok_and(|other| !other)
+    plan.exists(|operator| Ok(!can_reset(operator)?)).is_ok_and(|has_stateful| !has_stateful)
 }
 
-/// Whether the constants of a plan are small enough to be kept. Their places are not counted: the text bounds how many there are.
+/// Returns whether the plan's constants are small enough to cache. Their fixed overhead is not
+/// counted, because the statement length limits their number.
 pub(super) fn has_small_constants(plan: &Arc<dyn ExecutionPlan>) -> bool {
     let mut bytes = 0;
-    let seen = plan.apply(|step| {
-        step.apply_expressions(&mut |expression| {
-            expression.apply(|part| {
-                if let Some(constant) = part.downcast_ref::<Literal>() {
+    let result = plan.apply(|operator| {
+        operator.apply_expressions(&mut |expression| {
+            expression.apply(|subexpr| {
+                if let Some(constant) = subexpr.downcast_ref::<Literal>() {
                     bytes += constant.value().size() - size_of::<ScalarValue>();
                 }
                 Ok(TreeNodeRecursion::Continue)
             })
         })
     });
-    seen.is_ok() && bytes <= MAX_CONSTANTS_BYTES
+    result.is_ok() && bytes <= MAX_CONSTANTS_BYTES
 }

@@ -1,8 +1,8 @@
-//! May this plan run? Only what reads: every kind of plan that is not listed here is refused.
+//! Read-only check for logical plans. Every node type that is not on the allowlist is rejected.
 //!
-//! Nothing that writes, changes settings or touches the server's files gets through (`COPY`, `CREATE EXTERNAL TABLE`,
-//! `INSERT`, `SET`, `PREPARE`), alone or inside of EXPLAIN. Tables named by a path do not exist: no url tables are
-//! enabled and no file system is registered.
+//! This blocks everything that writes, changes settings or accesses the server's files (`COPY`,
+//! `CREATE EXTERNAL TABLE`, `INSERT`, `SET`, `PREPARE`), including inside `EXPLAIN`. Tables cannot
+//! be named by path either, because URL tables are disabled and no object store is registered.
 
 use datafusion::common::tree_node::TreeNodeRecursion;
 use datafusion::logical_expr::LogicalPlan;
@@ -10,11 +10,11 @@ use datafusion::logical_expr::LogicalPlan;
 use crate::Result;
 use crate::error::Error;
 
-/// Refuses a plan with anything in it that is not allowed.
-pub(crate) fn check(plan: &LogicalPlan) -> Result<()> {
-    let mut refused = None;
+/// Rejects a plan that contains a node outside the allowlist.
+pub(crate) fn ensure_read_only(plan: &LogicalPlan) -> Result<()> {
+    let mut rejected = None;
     plan.apply_with_subqueries(|node| {
-        let what = match node {
+        let statement_kind = match node {
             LogicalPlan::Projection(_)
             | LogicalPlan::Filter(_)
             | LogicalPlan::Window(_)
@@ -41,19 +41,19 @@ pub(crate) fn check(plan: &LogicalPlan) -> Result<()> {
             LogicalPlan::Copy(_) => "COPY".to_owned(),
             LogicalPlan::Extension(extension) => extension.node.name().to_owned(),
         };
-        refused = Some(what);
+        rejected = Some(statement_kind);
         Ok(TreeNodeRecursion::Stop)
     })?;
-    match refused {
-        Some(what) => Err(refuse(&what)),
+    match rejected {
+        Some(statement_kind) => Err(not_allowed_error(&statement_kind)),
         None => Ok(()),
     }
 }
 
-/// The error for a statement that is not allowed.
-pub(crate) fn refuse(what: &str) -> Error {
-    Error::Refused {
-        what: what.to_owned(),
-        instead: "SQL reads here; points are written as line protocol to /write, /api/v2/write or /api/v3/write_lp".to_owned(),
+/// Returns the error for a statement that is not allowed.
+pub(crate) fn not_allowed_error(statement_kind: &str) -> Error {
+    Error::NotAllowed {
+        statement: statement_kind.to_owned(),
+        hint: "SQL is read-only; write points as line protocol to /write, /api/v2/write or /api/v3/write_lp".to_owned(),
     }
 }

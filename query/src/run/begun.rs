@@ -1,6 +1,8 @@
-//! An answer that has begun, on its way to who asked: until its rows end, the deadline passes, somebody kills the query, or nobody wants it.
+//! Streams a query's output to the client until the rows end, the deadline passes, the query is
+//! killed or the client disconnects.
 //!
-//! More rows than make one batch, or the end, are there, because until then a query can begin anew ([`super`]).
+//! Streaming starts only after more than one batch of rows, or the end, is available, because until
+//! then the query can be retried (see [`super`]).
 
 use std::collections::VecDeque;
 use std::ops::Deref;
@@ -17,178 +19,185 @@ use model::ErrorKind;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::Result;
-use crate::answer::{Part, overdue};
-use crate::distribute::gathered;
+use crate::answer::{ResultMessage, wait_for_cancellation};
+use crate::distribute::collect_remote_stats;
 use crate::error::Error;
-use crate::panics::Until;
-use crate::running::Ticket;
-use crate::scope::{BATCH_ROWS, Scope};
-use crate::stop::Stop;
+use crate::panics::PanicGuard;
+use crate::running::QueryPermit;
+use crate::scope::{BATCH_ROWS, QueryContext};
+use crate::stop::QueryCancellation;
 
-/// Bytes that the rows may keep alive which are held back, beside two batches.
-const HELD_BYTES: usize = 16 << 20;
-/// An answer of so many rows and bytes at most is written by whoever asked: handing it to another thread takes longer.
-const LITTLE_ROWS: usize = 100;
-const LITTLE_BYTES: usize = 64 << 10;
+/// Maximum memory retained by the batches buffered before streaming starts, beyond the first two.
+const MAX_BUFFERED_BYTES: usize = 16 << 20;
+/// A result within these row and byte limits is encoded on the caller's thread, which is faster
+/// than a hand-off.
+const SMALL_RESULT_ROWS: usize = 100;
+const SMALL_RESULT_BYTES: usize = 64 << 10;
 
-/// Where an answer goes: its beginning, then its rows.
-pub(crate) type Asker = (oneshot::Sender<Result<Begun>>, mpsc::Sender<Part>);
+/// The channels to the client: one for the result header and one for the rows.
+pub(crate) type ResultSenders = (oneshot::Sender<Result<ResultHeader>>, mpsc::Sender<ResultMessage>);
 
-/// What the asker is told first.
-pub(crate) struct Begun {
+/// The first message to the client.
+pub(crate) struct ResultHeader {
     pub schema: SchemaRef,
-    pub scope: Arc<Scope>,
-    /// Whether the answer is whole already, and a few rows.
-    pub is_little: bool,
+    pub query_ctx: Arc<QueryContext>,
+    /// Whether the result is already complete and has only a few rows.
+    pub is_small: bool,
 }
 
-/// A run's scope while the run goes on. Stages that have ended may be remembered for a while, and their scope with them:
-/// what it holds is let go here.
-pub(crate) struct Held(pub Arc<Scope>);
+/// Releases a query context's read views when its attempt ends. Finished stages may be cached for a
+/// while and keep the context itself alive.
+pub(crate) struct ContextGuard(pub Arc<QueryContext>);
 
-impl Deref for Held {
-    type Target = Arc<Scope>;
+impl Deref for ContextGuard {
+    type Target = Arc<QueryContext>;
 
-    fn deref(&self) -> &Arc<Scope> {
+    fn deref(&self) -> &Arc<QueryContext> {
         &self.0
     }
 }
 
-impl Drop for Held {
+impl Drop for ContextGuard {
     fn drop(&mut self) {
         self.0.release();
     }
 }
 
-/// Rows of a run.
-pub(crate) struct Rows {
+/// The output of one attempt.
+pub(crate) struct PlanOutput {
     pub stream: SendableRecordBatchStream,
-    /// The plan, if several nodes work on it: it knows their figures at the end.
-    pub spread: Option<Arc<dyn ExecutionPlan>>,
+    /// The plan, if it is distributed. The remote statistics are collected from it at the end.
+    pub distributed_plan: Option<Arc<dyn ExecutionPlan>>,
 }
 
-impl From<SendableRecordBatchStream> for Rows {
-    fn from(stream: SendableRecordBatchStream) -> Rows {
-        Rows { stream, spread: None }
+impl From<SendableRecordBatchStream> for PlanOutput {
+    fn from(stream: SendableRecordBatchStream) -> PlanOutput {
+        PlanOutput { stream, distributed_plan: None }
     }
 }
 
-/// An answer whose first rows are there.
-pub(crate) struct Answering {
-    scope: Held,
-    rows: Rows,
+/// A query whose first rows are available.
+pub(crate) struct StartedQuery {
+    query_ctx: ContextGuard,
+    output: PlanOutput,
     first: Option<RecordBatch>,
-    /// Whether there is nothing more.
-    is_over: bool,
+    /// Whether no batch follows `first`.
+    is_complete: bool,
 }
 
-impl Answering {
-    /// Waits for the end of a run, or for two batches at least and more rows than are held back. Most answers are whole then, though
-    /// each shard has given its few rows by itself, and one that cannot be read says so after the others.
-    pub(crate) async fn begin(scope: Held, mut rows: Rows) -> Result<Answering> {
-        let (mut held, mut held_rows, mut held_bytes) = (VecDeque::new(), 0, 0);
-        let schema = rows.stream.schema();
-        while held.len() < 2 || (held_rows <= BATCH_ROWS && held_bytes <= HELD_BYTES) {
-            let Some(batch) = rows.stream.try_next().await? else {
-                rows.stream = Box::pin(EmptyRecordBatchStream::new(schema.clone()));
+impl StartedQuery {
+    /// Buffers output until the stream ends, or until at least two batches are buffered and they
+    /// exceed the row or byte limit.
+    ///
+    /// Most results are complete by then, even if each shard returns its few rows as a separate
+    /// batch and an unreadable shard fails after the others.
+    pub(crate) async fn buffer_first_rows(query_ctx: ContextGuard, mut output: PlanOutput) -> Result<StartedQuery> {
+        let (mut buffered, mut buffered_rows, mut buffered_bytes) = (VecDeque::new(), 0, 0);
+        let schema = output.stream.schema();
+        while buffered.len() < 2 || (buffered_rows <= BATCH_ROWS && buffered_bytes <= MAX_BUFFERED_BYTES) {
+            let Some(batch) = output.stream.try_next().await? else {
+                output.stream = Box::pin(EmptyRecordBatchStream::new(schema.clone()));
                 break;
             };
-            held_rows += batch.num_rows().max(1);
-            held_bytes += batch.get_array_memory_size();
-            held.push_back(batch);
+            buffered_rows += batch.num_rows().max(1);
+            buffered_bytes += batch.get_array_memory_size();
+            buffered.push_back(batch);
         }
-        let (first, is_over) = (held.pop_front(), held.is_empty());
-        rows.stream = Box::pin(RecordBatchStreamAdapter::new(schema, stream::iter(held).map(Ok).chain(rows.stream)));
-        Ok(Answering { scope, rows, first, is_over })
+        let (first, is_complete) = (buffered.pop_front(), buffered.is_empty());
+        output.stream = Box::pin(RecordBatchStreamAdapter::new(schema, stream::iter(buffered).map(Ok).chain(output.stream)));
+        Ok(StartedQuery { query_ctx, output, first, is_complete })
     }
 
-    /// Whether it is whole already, and a few rows.
-    pub(crate) fn is_little(&self) -> bool {
-        self.is_over && self.first.as_ref().is_none_or(|b| b.num_rows() <= LITTLE_ROWS && b.get_array_memory_size() <= LITTLE_BYTES)
+    /// Returns whether the result is already complete and has only a few rows.
+    pub(crate) fn is_small(&self) -> bool {
+        self.is_complete
+            && self.first.as_ref().is_none_or(|b| b.num_rows() <= SMALL_RESULT_ROWS && b.get_array_memory_size() <= SMALL_RESULT_BYTES)
     }
 
-    /// Passes the rows on. Does not wait for the asker where they [are few](Answering::is_little).
-    pub(crate) async fn pass_on(self, mut ticket: Ticket, (ready, parts): Asker, panics: Until) {
-        let is_little = self.is_little();
-        let Answering { scope, mut rows, first, .. } = self;
-        let (bound, mut killed) = (Bound(ticket.stop.clone()), ticket.killed.clone());
-        if ready.send(Ok(Begun { schema: rows.stream.schema(), scope: scope.0.clone(), is_little })).is_err() {
+    /// Sends the result to the client. Does not wait for the client if the result [is
+    /// small](StartedQuery::is_small).
+    pub(crate) async fn send_results(self, mut permit: QueryPermit, (header_sender, sender): ResultSenders, panic_guard: PanicGuard) {
+        let is_small = self.is_small();
+        let StartedQuery { query_ctx, mut output, first, .. } = self;
+        let (runner, mut killed) = (CancellableRunner(permit.cancellation.clone()), permit.killed.clone());
+        if header_sender.send(Ok(ResultHeader { schema: output.stream.schema(), query_ctx: query_ctx.0.clone(), is_small })).is_err() {
             return;
         }
-        let figures = ticket.figures.clone();
+        let stats = permit.stats.clone();
         let mut next = first;
-        let failed = loop {
-            let Some(batch) = next else { break panics.none_since().err() };
-            figures.rows_answered.fetch_add(batch.num_rows() as u64, Ordering::Relaxed);
-            match bound.run(&mut ticket, parts.send(Part::Rows(batch))).await {
+        let failure = loop {
+            let Some(batch) = next else { break panic_guard.check().err() };
+            stats.rows_returned.fetch_add(batch.num_rows() as u64, Ordering::Relaxed);
+            match runner.run(&mut permit, sender.send(ResultMessage::Rows(batch))).await {
                 Ok(Ok(())) => {}
                 Ok(Err(_)) => return,
                 Err(e) => break Some(e),
             }
-            match bound.run(&mut ticket, rows.stream.next()).await {
+            match runner.run(&mut permit, output.stream.next()).await {
                 Ok(batch) => match batch.transpose() {
                     Ok(batch) => next = batch,
-                    Err(e) => break Some(name_shards(&scope, e.into())),
+                    Err(e) => break Some(with_affected_shards(&query_ctx, e.into())),
                 },
                 Err(e) => break Some(e),
             }
         };
-        drop(rows.stream);
-        if let (None, Some(plan)) = (&failed, rows.spread) {
-            gathered(plan, &scope).await;
+        drop(output.stream);
+        if let (None, Some(plan)) = (&failure, output.distributed_plan) {
+            collect_remote_stats(plan, &query_ctx).await;
         }
-        // Whoever reads the answer slowly, or not at all, holds no file and no memtable.
-        scope.release();
-        let last = match failed {
+        // Release the read views now, so that a slow client pins no files or memtables.
+        query_ctx.release();
+        let last = match failure {
             None => {
-                ticket.ended(Ok(()));
-                Part::End
+                permit.finish(Ok(()));
+                ResultMessage::End
             }
             Some(e) => {
-                log(&e);
-                ticket.ended(Err(&e));
-                Part::Failed(e)
+                log_failure(&e);
+                permit.finish(Err(&e));
+                ResultMessage::Failed(e)
             }
         };
-        // The same: nobody may be there, or be there and not read. The answer then says by itself why it is not whole.
+        // The client may have disconnected or stopped reading. In that case its result stream
+        // reports the error by itself.
         tokio::select! {
             biased;
-            _ = parts.send(last) => {}
-            _ = overdue(&bound.0, &mut killed) => {}
+            _ = sender.send(last) => {}
+            _ = wait_for_cancellation(&runner.0, &mut killed) => {}
         }
     }
 }
 
-/// Until when a query may run.
-pub(crate) struct Bound(pub Arc<Stop>);
+/// Runs futures until the query is killed or its deadline passes.
+pub(crate) struct CancellableRunner(pub Arc<QueryCancellation>);
 
-impl Bound {
-    pub(crate) async fn run<T>(&self, ticket: &mut Ticket, work: impl Future<Output = T>) -> Result<T> {
+impl CancellableRunner {
+    pub(crate) async fn run<T>(&self, permit: &mut QueryPermit, work: impl Future<Output = T>) -> Result<T> {
         tokio::select! {
             biased;
-            () = ticket.wait_killed() => Err(self.0.killed()),
-            done = tokio::time::timeout_at(self.0.deadline().into(), work) => done.map_err(|_| self.0.overdue()),
+            () = permit.wait_killed() => Err(self.0.killed_error()),
+            result = tokio::time::timeout_at(self.0.deadline().into(), work) => result.map_err(|_| self.0.deadline_error()),
         }
     }
 }
 
-/// Tells the log of a query that failed.
-pub(crate) fn log(e: &Error) {
+/// Logs a failed query at the level that matches the error's kind.
+pub(crate) fn log_failure(e: &Error) {
     match e.kind() {
         _ if matches!(e, Error::Abandoned) => tracing::debug!("query abandoned"),
-        ErrorKind::YourRequest => tracing::debug!(error = %e, "query failed"),
-        ErrorKind::TryAgain => tracing::info!(error = %e, "query failed"),
-        ErrorKind::Broken => tracing::error!(error = %e, "query failed"),
+        ErrorKind::InvalidRequest => tracing::debug!(error = %e, "query failed"),
+        ErrorKind::Unavailable => tracing::info!(error = %e, "query failed"),
+        ErrorKind::Internal => tracing::error!(error = %e, "query failed"),
     }
 }
 
-/// Says which shards a lost node was to read.
-pub(crate) fn name_shards(scope: &Scope, e: Error) -> Error {
-    let Error::Lost { node: Some(node), why } = e else { return e };
-    let placement = scope.placement();
+/// Extends a lost-node error with the shards that the node was to read.
+pub(crate) fn with_affected_shards(query_ctx: &QueryContext, e: Error) -> Error {
+    let Error::NodeLost { node: Some(node), reason } = e else { return e };
+    let placement = query_ctx.placement();
     let shards: Vec<String> = placement.nodes().iter().filter(|(_, n)| **n == node).map(|(shard, _)| shard.to_string()).collect();
     match shards.is_empty() {
-        true => Error::Lost { node: Some(node), why },
-        false => Error::Lost { node: None, why: format!("could not read shard {}: {why}", shards.join(", ")) },
+        true => Error::NodeLost { node: Some(node), reason },
+        false => Error::NodeLost { node: None, reason: format!("could not read shard {}: {reason}", shards.join(", ")) },
     }
 }

@@ -1,10 +1,13 @@
-//! How statements are read: as sqlparser's `GenericDialect`, but for what it reads wrong.
+//! The SQL dialect: sqlparser's `GenericDialect` with a few fixes.
 //!
-//! Of `a IS DISTINCT FROM b AND c` sqlparser takes `b AND c` for what `a` is compared with; here it is `b`. And what DataFusion would
-//! read over is not read at all: `PREWHERE`, `GROUP BY x WITH ROLLUP`, `SETTINGS`, `FORMAT` (`ignored` refuses the rest).
-//!
-//! Where a word such as CAST does not go on as it should, sqlparser reads it once more as the name of a function, with all that is in its
-//! parentheses: each level takes twice as long as the one in it, and nothing can interrupt that. Here it may not begin anew for ever.
+//! - sqlparser parses `a IS DISTINCT FROM b AND c` with `b AND c` as the right operand. Here the
+//!   operand is `b`.
+//! - Clauses that DataFusion would silently ignore are not parsed: `PREWHERE`,
+//!   `GROUP BY x WITH ROLLUP`, `SETTINGS` and `FORMAT`. `workarounds::unsupported_syntax` rejects
+//!   the rest.
+//! - If a construct such as `CAST` fails to parse, sqlparser backtracks and parses it again as a
+//!   function call. Each nesting level doubles the time, and nothing can interrupt it, so the
+//!   number of attempts is limited.
 
 use std::any::TypeId;
 use std::cell::Cell;
@@ -14,16 +17,16 @@ use datafusion::sql::sqlparser::dialect::{Dialect, GenericDialect, Precedence};
 use datafusion::sql::sqlparser::keywords::Keyword;
 use datafusion::sql::sqlparser::parser::{Parser, ParserError};
 
-/// Expressions that may be begun: a tenth of a second's work.
-const MAX_BEGUN: usize = 100_000;
-/// The same for each token that was read, in long statements.
-const MAX_BEGUN_A_TOKEN: usize = 16;
+/// Maximum number of attempts to parse an expression: about 100 ms of work.
+const MAX_PARSE_ATTEMPTS: usize = 100_000;
+/// Additional attempts allowed per consumed token, for long statements.
+const PARSE_ATTEMPTS_PER_TOKEN: usize = 16;
 
-/// How one of our statements is read.
+/// The dialect for parsing one statement.
 #[derive(Debug, Default)]
-pub(crate) struct Statements {
-    /// Expressions that were begun.
-    begun: Cell<usize>,
+pub(crate) struct AlluviumDialect {
+    /// Number of attempts to parse an expression so far.
+    parse_attempts: Cell<usize>,
 }
 
 macro_rules! as_generic {
@@ -36,7 +39,7 @@ macro_rules! as_generic {
     };
 }
 
-impl Dialect for Statements {
+impl Dialect for AlluviumDialect {
     fn dialect(&self) -> TypeId {
         GenericDialect.dialect()
     }
@@ -54,9 +57,9 @@ impl Dialect for Statements {
     }
 
     fn parse_prefix(&self, parser: &mut Parser<'_>) -> Option<Result<Expr, ParserError>> {
-        self.begun.set(self.begun.get() + 1);
-        let may_begin = self.begun.get() <= MAX_BEGUN + MAX_BEGUN_A_TOKEN * parser.index();
-        (!may_begin).then_some(Err(ParserError::RecursionLimitExceeded))
+        self.parse_attempts.set(self.parse_attempts.get() + 1);
+        let is_within_budget = self.parse_attempts.get() <= MAX_PARSE_ATTEMPTS + PARSE_ATTEMPTS_PER_TOKEN * parser.index();
+        (!is_within_budget).then_some(Err(ParserError::RecursionLimitExceeded))
     }
 
     fn parse_infix(&self, parser: &mut Parser<'_>, left: &Expr, _precedence: u8) -> Option<Result<Expr, ParserError>> {
@@ -106,7 +109,7 @@ mod tests {
 
     #[test]
     fn distinct_from_binds_like_a_comparison() {
-        let parse = |sql: &str| Parser::new(&Statements::default()).try_with_sql(sql).unwrap().parse_expr().unwrap();
+        let parse = |sql: &str| Parser::new(&AlluviumDialect::default()).try_with_sql(sql).unwrap().parse_expr().unwrap();
         let Expr::BinaryOp { left, op: BinaryOperator::And, .. } = parse("a IS DISTINCT FROM b + 1 AND c") else { panic!() };
         assert!(matches!(*left, Expr::IsDistinctFrom(..)), "{left:?}");
         let Expr::BinaryOp { left, op: BinaryOperator::Or, .. } = parse("x AND a IS NOT DISTINCT FROM b OR c") else { panic!() };
@@ -116,11 +119,11 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_deep_within_is_told_soon() {
-        let dialect = Statements::default();
+    fn deeply_nested_syntax_error_fails_quickly() {
+        let dialect = AlluviumDialect::default();
         let sql = format!("{}1 1{}", "CAST(".repeat(40), " AS INT)".repeat(40));
         let e = Parser::new(&dialect).try_with_sql(&sql).unwrap().parse_expr().unwrap_err();
         assert!(e.to_string().contains("Expected: AS, found: 1"), "{e}");
-        assert!(dialect.begun.get() < 2 * MAX_BEGUN, "{} expressions were begun", dialect.begun.get());
+        assert!(dialect.parse_attempts.get() < 2 * MAX_PARSE_ATTEMPTS, "{} parse attempts", dialect.parse_attempts.get());
     }
 }

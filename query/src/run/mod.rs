@@ -1,14 +1,16 @@
-//! One statement's journey: placed, planned, run where its shards are, answered.
+//! The query path: place the shards, plan the statement, execute it next to its shards and return
+//! the result.
 //!
-//! The steps are [`Question::begin`] and [`Question::execute`]. More rows than make one batch, or the end, are awaited before the asker hears
-//! anything, because until then a query can begin [`anew`].
+//! The main stages are [`QueryExecution::start_attempt`] and [`QueryExecution::execute`]. Nothing
+//! is sent to the client until more than one batch of rows, or the end, is available, because until
+//! then the query can be retried.
 //!
-//! | file | answers |
+//! | Module | Contents |
 //! |---|---|
-//! | `dialect`, `parameters`, `plan` | how a statement is read, gets its values and becomes a plan |
-//! | `allowed` | may this plan run? (nothing that writes, nothing that touches the server's files) |
-//! | `subqueries` | those that stand for one value, answered first |
-//! | `begun` | the answer from its first rows on |
+//! | `planner` | parses a statement, binds its parameters and plans it |
+//! | `scalar_subqueries` | uncorrelated scalar subqueries, which are evaluated first |
+//! | `retry` | restarts a query after a transient failure |
+//! | `output` | streams the result from the first rows on |
 
 pub(crate) mod allowed;
 mod anew;
@@ -25,7 +27,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use cluster::Permission;
-use cluster::peer::Lane;
+use cluster::peer::ConnectionClass;
 use datafusion::arrow::array::{RecordBatch, StringArray};
 use datafusion::arrow::datatypes::{DataType, Field, Schema};
 use datafusion::common::DataFusionError;
@@ -38,291 +40,340 @@ use datafusion::sql::sqlparser::tokenizer::TokenWithSpan;
 use futures::{TryStreamExt, stream};
 use model::{NodeId, ShardId, Timestamp};
 
-use self::begun::{Answering, Asker, Bound, Held, Rows, log};
-use crate::catalog::{is_asked_about, is_readable};
+use self::begun::{CancellableRunner, ContextGuard, PlanOutput, ResultSenders, StartedQuery, log_failure};
+use crate::catalog::{is_catalog_query, is_readable};
 use crate::command::Command;
-use crate::command::carry_out::carry_out;
-use crate::distribute::placement::{only_scans, shards_of};
-use crate::distribute::{Avoid, Course, Placement, Purpose, calls, explained, spread, unless_refused};
-use crate::engine::{Consistency, DEFAULT_MAX_LAG, Inner, Partial, RunOptions, Shortcuts, Verbs};
+use crate::command::carry_out::execute_command;
+use crate::distribute::placement::{reads_only_shards, scanned_shards};
+use crate::distribute::{
+    Exclusions, ExecutionMode, Placement, PlanPurpose, calls, distribute_plan, explain_distributed, fail_on_plan_rejection,
+};
+use crate::engine::{AccessMode, Consistency, DEFAULT_MAX_LAG, EngineState, Optimizations, PartialResults, RunOptions};
 use crate::error::Error;
-use crate::memory::heap::Payer;
-use crate::panics::{self, Until};
-use crate::plan_cache::{Form, MAX_TEXT_BYTES, Values};
-use crate::running::Ticket;
-use crate::scope::{self, Scope, Setting};
+use crate::memory::heap::MemoryAccount;
+use crate::panics::{self, PanicGuard};
+use crate::plan_cache::{Fingerprint, LiteralValues, MAX_CACHED_SQL_BYTES};
+use crate::running::QueryPermit;
+use crate::scope::{self, ContextParams, QueryContext};
 use crate::{Result, command, limits, wide_rows};
 
-/// The attempt before all others: to pass a statement on as it is.
-const PASSED_ON: u32 = u32::MAX;
+/// Attempt number for forwarding a statement without planning it, which precedes all regular
+/// attempts.
+const FORWARD_ATTEMPT: u32 = u32::MAX;
 
-/// Which nodes may work on a statement.
+/// The nodes that may work on a statement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Reach {
-    /// All that have a shard of it.
+pub(crate) enum ExecutionScope {
+    /// Every node that holds one of its shards.
     Cluster,
-    /// This one: another sent it here.
-    Here,
+    /// Only this node, because the statement was forwarded to it.
+    Local,
 }
 
-/// One statement on its way.
-pub(crate) struct Question {
-    pub engine: Arc<Inner>,
+/// One statement being executed.
+pub(crate) struct QueryExecution {
+    pub engine: Arc<EngineState>,
     pub database: Arc<str>,
     pub sql: String,
     pub options: RunOptions,
     pub now: Timestamp,
-    pub reach: Reach,
-    /// Whether this node has caught up with the metadata group since the statement came.
+    pub execution_scope: ExecutionScope,
+    /// Whether this node has caught up with the metadata group since the statement arrived.
     pub has_refreshed: AtomicBool,
 }
 
-/// An attempt that failed: its world, and why.
-pub(crate) type Attempt = (Arc<Scope>, Error);
+/// The context and the error of a failed attempt.
+pub(crate) type FailedAttempt = (Arc<QueryContext>, Error);
 
-/// Begins the query, then passes its rows on. It may have `failed` in one attempt already.
-pub(crate) async fn drive(question: Question, failed: Option<Attempt>, ticket: Ticket, asker: Asker) {
-    let name = panics::name();
-    panics::noted(name.clone(), driven(question, failed, ticket, asker, Until::now(Some(name)))).await;
+/// Starts the query and sends its result to the client. `previous_failure` is an attempt that has
+/// already failed.
+pub(crate) async fn drive(execution: QueryExecution, previous_failure: Option<FailedAttempt>, permit: QueryPermit, senders: ResultSenders) {
+    let query_key = panics::next_query_key();
+    panics::with_query_key(query_key.clone(), drive_inner(execution, previous_failure, permit, senders, PanicGuard::new(Some(query_key))))
+        .await;
 }
 
-async fn driven(question: Question, failed: Option<Attempt>, mut ticket: Ticket, asker: Asker, panics: Until) {
-    // Planning computes constants, which may be large.
-    let begun = match Payer::current_or_new(question.engine.sessions.pool(), &ticket.stop) {
-        Ok(payer) => payer.pays_task(pin!(question.begin_or_begin_anew(failed, &mut ticket))).await,
+async fn drive_inner(
+    execution: QueryExecution,
+    previous_failure: Option<FailedAttempt>,
+    mut permit: QueryPermit,
+    senders: ResultSenders,
+    panic_guard: PanicGuard,
+) {
+    // Planning folds constants, which may be large, so it is charged too.
+    let started = match MemoryAccount::current_or_new(execution.engine.sessions.pool(), &permit.cancellation) {
+        Ok(account) => account.charge_future(pin!(execution.start_with_retries(previous_failure, &mut permit))).await,
         Err(e) => Err(e),
     };
-    match begun {
-        Ok(answering) => answering.pass_on(ticket, asker, panics).await,
+    match started {
+        Ok(started_query) => started_query.send_results(permit, senders, panic_guard).await,
         Err(e) => {
-            log(&e);
-            ticket.ended(Err(&e));
-            let _ = asker.0.send(Err(e)); // Nobody waits if the asker has left.
+            log_failure(&e);
+            permit.finish(Err(&e));
+            let _ = senders.0.send(Err(e)); // The client may have disconnected.
         }
     }
 }
 
-impl Question {
-    /// What another node answers that has all of what the statement is about, if that is known by its form: nothing is planned here, and no
-    /// thread for queries is needed. `None`: it is not known.
-    pub(crate) async fn pass_on(&self, ticket: &mut Ticket) -> Option<Result<Answering, Attempt>> {
+impl QueryExecution {
+    /// Forwards the statement if the route cache predicts that one other node holds all of its
+    /// shards. This needs neither local planning nor a query thread.
+    ///
+    /// Returns `None` if the cache has no such prediction.
+    pub(crate) async fn try_forward(&self, permit: &mut QueryPermit) -> Option<Result<StartedQuery, FailedAttempt>> {
         let options = &self.options;
-        let is_usual = options.shortcuts == Shortcuts::On && options.partial == Partial::Refuse && options.parameters.is_empty();
-        if self.reach != Reach::Cluster || self.sql.len() > MAX_TEXT_BYTES || !is_usual || self.engine.went_whole.is_empty() {
+        let has_default_options =
+            options.optimizations == Optimizations::On && options.partial == PartialResults::Reject && options.parameters.is_empty();
+        if self.execution_scope != ExecutionScope::Cluster
+            || self.sql.len() > MAX_CACHED_SQL_BYTES
+            || !has_default_options
+            || self.engine.route_cache.is_empty()
+        {
             return None;
         }
-        let tokens = limits::tokens(&self.sql, self.engine.options.max_sql_bytes).ok()?;
+        let tokens = limits::tokenize(&self.sql, self.engine.options.max_sql_bytes).ok()?;
         let access = &self.options.access;
-        let (form, values) = Form::of(&self.database, access.only_database(), &tokens, &self.sql, self.now)?;
-        if !self.engine.went_whole.knows(&form) || access.check(Permission::Read, Some(&self.database)).is_err() {
+        let (fingerprint, values) = Fingerprint::from_statement(&self.database, access.only_database(), &tokens, &self.sql, self.now)?;
+        if !self.engine.route_cache.contains(&fingerprint) || access.check(Permission::Read, Some(&self.database)).is_err() {
             return None;
         }
-        let scope = Arc::new(self.scope(ticket, PASSED_ON, &Avoid::default(), scope::BATCH_ROWS));
-        let (held, bound) = (Held(scope.clone()), Bound(ticket.stop.clone()));
-        let passed_on = async {
-            let Some(node) = self.node_by_form(&held, &form, &values).await? else { return Ok(None) };
-            let rows = self.send_whole(&held, node, Lane::Statements, &self.sql).await?;
-            Answering::begin(held, rows).await.map(Some)
+        let query_ctx = Arc::new(self.new_context(permit, FORWARD_ATTEMPT, &Exclusions::default(), scope::BATCH_ROWS));
+        let (guard, runner) = (ContextGuard(query_ctx.clone()), CancellableRunner(permit.cancellation.clone()));
+        let forwarded = async {
+            let Some(node) = self.predict_node(&guard, &fingerprint, &values).await? else { return Ok(None) };
+            let rows = self.forward_statement(&guard, node, ConnectionClass::Statements, &self.sql).await?;
+            StartedQuery::buffer_first_rows(guard, rows).await.map(Some)
         };
-        let passed_on = bound.run(ticket, passed_on).await.and_then(|passed_on| passed_on);
-        passed_on.map_err(|e| (scope, e)).transpose()
+        let forwarded = runner.run(permit, forwarded).await.and_then(|forwarded| forwarded);
+        forwarded.map_err(|e| (query_ctx, e)).transpose()
     }
 
-    /// The world of one attempt.
-    fn scope(&self, ticket: &Ticket, attempt: u32, avoid: &Avoid, batch_rows: usize) -> Scope {
+    /// Creates the context for one attempt.
+    fn new_context(&self, permit: &QueryPermit, attempt: u32, exclusions: &Exclusions, batch_rows: usize) -> QueryContext {
         let cluster = &self.engine.cluster;
-        let max_lag = match self.reach {
-            Reach::Cluster => self.options.max_lag.unwrap_or(DEFAULT_MAX_LAG),
-            // It is here that it should be read: one that is too old says so.
-            Reach::Here => Duration::MAX,
+        let max_lag = match self.execution_scope {
+            ExecutionScope::Cluster => self.options.max_lag.unwrap_or(DEFAULT_MAX_LAG),
+            // The coordinator chose this node. If its replica is too stale, the read reports that.
+            ExecutionScope::Local => Duration::MAX,
         };
-        let setting = Setting {
+        let params = ContextParams {
             database: self.database.clone(),
-            run: format!("{}-{}-{}-{attempt}", cluster.node_id(), cluster.this_node().incarnation, ticket.id).into(),
+            attempt_id: format!("{}-{}-{}-{attempt}", cluster.node_id(), cluster.this_node().incarnation, permit.id).into(),
             now: self.now,
-            placement: Placement::take(cluster, self.options.consistency, max_lag, avoid),
-            map: cluster.shard_map(),
+            placement: Placement::from_cluster(cluster, self.options.consistency, max_lag, exclusions),
+            shard_map: cluster.shard_map(),
             batch_rows,
         };
-        Scope::new(cluster.clone(), setting, &self.options, ticket)
+        QueryContext::new(cluster.clone(), params, &self.options, permit)
     }
 
-    /// The steps of every statement: bounds, command or plan, execution. A command `acts`: it is not begun anew, because part
-    /// of it may be done.
-    async fn begin(&self, scope: &Arc<Scope>, acts: &AtomicBool) -> Result<Rows> {
-        let tokens = limits::tokens(&self.sql, self.engine.options.max_sql_bytes).inspect_err(|_| self.count_refused())?;
-        self.command_or_question(scope, &tokens, acts).await.map_err(|e| e.with_way_out(&tokens, &scope.catalog))
+    /// Runs one attempt: checks the limits, then executes a command or plans and starts a query.
+    ///
+    /// A command sets `has_side_effects`, which prevents a retry, because it may have been partly
+    /// applied.
+    async fn start_attempt(&self, query_ctx: &Arc<QueryContext>, has_side_effects: &AtomicBool) -> Result<PlanOutput> {
+        let tokens = limits::tokenize(&self.sql, self.engine.options.max_sql_bytes).inspect_err(|_| self.count_rejection())?;
+        self.dispatch_statement(query_ctx, &tokens, has_side_effects).await.map_err(|e| e.with_hint(&tokens, &query_ctx.catalog))
     }
 
-    fn count_refused(&self) {
-        self.engine.metrics.refused.inc();
+    fn count_rejection(&self) {
+        self.engine.metrics.rejected.inc();
     }
 
-    async fn command_or_question(&self, scope: &Arc<Scope>, tokens: &[TokenWithSpan], acts: &AtomicBool) -> Result<Rows> {
+    async fn dispatch_statement(
+        &self,
+        query_ctx: &Arc<QueryContext>,
+        tokens: &[TokenWithSpan],
+        has_side_effects: &AtomicBool,
+    ) -> Result<PlanOutput> {
         let access = &self.options.access;
-        match command::parse(tokens, &self.database).inspect_err(|_| self.count_refused())? {
+        match command::parse(tokens, &self.database).inspect_err(|_| self.count_rejection())? {
             None => {
                 access.check(Permission::Read, Some(&self.database))?;
-                self.execute(scope, &self.sql, tokens).await
+                self.execute(query_ctx, &self.sql, tokens).await
             }
-            Some(Command::Show { sql, of }) => {
+            Some(Command::Show { sql, target }) => {
                 access.check(Permission::Read, Some(&self.database))?;
-                if let Some(of) = of {
-                    Box::pin(self.refuse_old_catalog(scope)).await?;
-                    of.check(&scope.catalog)?;
+                if let Some(target) = target {
+                    Box::pin(self.ensure_fresh_catalog(query_ctx)).await?;
+                    target.ensure_exists(&query_ctx.catalog)?;
                 }
-                let tokens = limits::tokens(&sql, self.engine.options.max_sql_bytes)?;
-                self.execute(scope, &sql, &tokens).await
+                let tokens = limits::tokenize(&sql, self.engine.options.max_sql_bytes)?;
+                self.execute(query_ctx, &sql, &tokens).await
             }
-            Some(command) if self.options.verbs == Verbs::Ask => Err(Error::ReadOnly { what: command.name().to_owned() }),
+            Some(command) if self.options.access_mode == AccessMode::ReadOnly => {
+                Err(Error::ReadOnly { statement: command.name().to_owned() })
+            }
             Some(command) => {
-                let (permission, database) = command.needs(&self.database, access.only_database().map(|only| &**only));
+                let (permission, database) =
+                    command.required_permission(&self.database, access.only_database().map(|only_database| &**only_database));
                 access.check(permission, database)?;
-                acts.store(true, Ordering::Relaxed);
-                said(Box::pin(carry_out(command, &self.database, access.only_database(), &self.engine)).await?).map(Rows::from)
+                has_side_effects.store(true, Ordering::Relaxed);
+                command_result(Box::pin(execute_command(command, &self.database, access.only_database(), &self.engine)).await?)
+                    .map(PlanOutput::from)
             }
         }
     }
 
-    /// The steps of every question: a plan, the nodes of its shards, the rows. What many questions do not need is boxed: the whole
-    /// task would be as large, and is moved several times.
-    async fn execute(&self, scope: &Arc<Scope>, sql: &str, tokens: &[TokenWithSpan]) -> Result<Rows> {
-        if is_asked_about(tokens, &self.database) {
-            Box::pin(self.refuse_old_catalog(scope)).await?;
+    /// Plans a query, chooses where to run it and starts it. Rarely needed futures are boxed,
+    /// because they would enlarge the task, which is moved several times.
+    async fn execute(&self, query_ctx: &Arc<QueryContext>, sql: &str, tokens: &[TokenWithSpan]) -> Result<PlanOutput> {
+        if is_catalog_query(tokens, &self.database) {
+            Box::pin(self.ensure_fresh_catalog(query_ctx)).await?;
         }
-        if !is_readable(&scope.catalog, &self.database) {
-            return Err(Error::NoDatabase { name: self.database.to_string() });
+        if !is_readable(&query_ctx.catalog, &self.database) {
+            return Err(Error::DatabaseNotFound { name: self.database.to_string() });
         }
-        let is_usual = scope.shortcuts == Shortcuts::On && scope.batch_rows == scope::BATCH_ROWS;
-        let keeps = is_usual && self.options.parameters.is_empty();
-        let form = keeps.then(|| Form::of(&scope.database, scope.only.as_ref(), tokens, sql, self.now)).flatten();
-        let planned = form.clone();
-        let mut has_answers = false;
-        let mut made_of = None;
-        let kept = form.as_ref().and_then(|(form, values)| self.engine.plans.get(scope, form, values));
-        let (plan, session) = match kept {
+        let has_default_options = query_ctx.optimizations == Optimizations::On && query_ctx.batch_rows == scope::BATCH_ROWS;
+        let is_cacheable = has_default_options && self.options.parameters.is_empty();
+        let fingerprint = is_cacheable
+            .then(|| Fingerprint::from_statement(&query_ctx.database, query_ctx.only_database.as_ref(), tokens, sql, self.now))
+            .flatten();
+        let route_key = fingerprint.clone();
+        let mut has_inlined_subqueries = false;
+        let mut logical_plan = None;
+        let cached = fingerprint.as_ref().and_then(|(fingerprint, values)| self.engine.plan_cache.get(query_ctx, fingerprint, values));
+        let (plan, session) = match cached {
             Some(plan) => {
-                self.engine.metrics.plans_reused.inc();
+                self.engine.metrics.plan_cache_hits.inc();
                 (plan, None)
             }
             None => {
-                let session = self.engine.sessions.session(scope, &self.engine, self.now);
-                let (logical, plan, answered) = Box::pin(self.plan(scope, &session, sql)).await?;
-                // What stands in the place of a subquery is of this run.
-                has_answers = answered;
-                if let Some((form, values)) = form.filter(|_| !has_answers) {
-                    self.engine.plans.keep(scope, form, values, &logical, &plan);
+                let session = self.engine.sessions.session(query_ctx, &self.engine, self.now);
+                let (logical, plan, inlined) = Box::pin(self.plan(query_ctx, &session, sql)).await?;
+                // A plan with inlined subquery results is only valid for this attempt.
+                has_inlined_subqueries = inlined;
+                if let Some((fingerprint, values)) = fingerprint.filter(|_| !has_inlined_subqueries) {
+                    self.engine.plan_cache.insert(query_ctx, fingerprint, values, &logical, &plan);
                 }
                 let plan = match &logical {
-                    LogicalPlan::Explain(explain) if !scope.placement().is_alone() => {
-                        Box::pin(explained(&self.engine, scope, &session, explain, plan)).await?
+                    LogicalPlan::Explain(explain) if !query_ctx.placement().is_standalone() => {
+                        Box::pin(explain_distributed(&self.engine, query_ctx, &session, explain, plan)).await?
                     }
                     _ => plan,
                 };
-                made_of = Some(logical);
+                logical_plan = Some(logical);
                 (plan, Some(session))
             }
         };
-        let shards = shards_of(&plan);
-        let course = self.course(scope, &shards).await?;
-        // Whoever gets a whole statement knows nothing of shards that may be left out.
-        let whole = scope.partial == Partial::Refuse;
-        let goes_whole = whole && !has_answers && matches!(course, Course::There(_)) && scope.only.is_none() && only_scans(&plan);
-        if let (Reach::Cluster, true, Some((form, values))) = (self.reach, whole, planned) {
-            let one = shards.first().copied().filter(|_| goes_whole && shards.len() == 1);
-            self.engine.went_whole.note(scope, form, &values, one);
+        let shards = scanned_shards(&plan);
+        let mode = self.execution_mode(query_ctx, &shards).await?;
+        // A node that receives a forwarded statement does not know that shards may be skipped.
+        let needs_all_shards = query_ctx.partial == PartialResults::Reject;
+        let should_forward = needs_all_shards
+            && !has_inlined_subqueries
+            && matches!(mode, ExecutionMode::Forward(_))
+            && query_ctx.only_database.is_none()
+            && reads_only_shards(&plan);
+        if let (ExecutionScope::Cluster, true, Some((fingerprint, values))) = (self.execution_scope, needs_all_shards, route_key) {
+            let single_shard = shards.first().copied().filter(|_| should_forward && shards.len() == 1);
+            self.engine.route_cache.record(query_ctx, fingerprint, &values, single_shard);
         }
-        match course {
-            Course::There(node) if goes_whole => self.send_whole(scope, node, Lane::Plans, sql).await,
-            course => self.run_plan(scope, session, plan, made_of.as_ref(), &shards, course).await,
+        match mode {
+            ExecutionMode::Forward(node) if should_forward => self.forward_statement(query_ctx, node, ConnectionClass::Plans, sql).await,
+            mode => self.run_plan(query_ctx, session, plan, logical_plan.as_ref(), &shards, mode).await,
         }
     }
 
-    /// Has the statement begin anew if its catalog lacks what was decided before it came.
-    async fn refuse_old_catalog(&self, scope: &Scope) -> Result<()> {
-        if scope.consistency == Consistency::Stale || self.has_refreshed.load(Ordering::Relaxed) {
+    /// Fails with a retryable error if the attempt's catalog is missing changes that were committed
+    /// before the statement arrived.
+    async fn ensure_fresh_catalog(&self, query_ctx: &QueryContext) -> Result<()> {
+        if query_ctx.consistency == Consistency::Stale || self.has_refreshed.load(Ordering::Relaxed) {
             return Ok(());
         }
-        let unknown = |e| Error::Later { why: format!("{e}; with consistency=stale this node lists what it has heard of") };
-        scope.cluster.refresh().await.map_err(unknown)?;
+        let unavailable = |e| Error::Unavailable { reason: format!("{e}; use consistency=stale to list this node's cached catalog") };
+        query_ctx.cluster.refresh().await.map_err(unavailable)?;
         self.has_refreshed.store(true, Ordering::Relaxed);
-        match scope.cluster.catalog().version > scope.catalog.version {
-            true => Err(Error::StaleSchema { message: "there are newer tables or columns than the statement has seen".to_owned() }),
+        match query_ctx.cluster.catalog().version > query_ctx.catalog.version {
+            true => Err(Error::StaleSchema {
+                message: "the catalog has newer tables or columns than the statement was planned with".to_owned(),
+            }),
             false => Ok(()),
         }
     }
 
-    /// The rows of a plan that is not sent whole.
+    /// Executes a plan that this node coordinates.
     async fn run_plan(
         &self,
-        scope: &Arc<Scope>,
+        query_ctx: &Arc<QueryContext>,
         session: Option<SessionState>,
         plan: Arc<dyn ExecutionPlan>,
-        made_of: Option<&LogicalPlan>,
+        logical_plan: Option<&LogicalPlan>,
         shards: &BTreeSet<ShardId>,
-        course: Course,
-    ) -> Result<Rows> {
-        match course {
-            Course::Spread => {
-                let session = session.unwrap_or_else(|| self.engine.sessions.session(scope, &self.engine, self.now));
-                let (plan, session) = Box::pin(spread(&self.engine, scope, session, plan, made_of, Purpose::Run)).await?;
+        mode: ExecutionMode,
+    ) -> Result<PlanOutput> {
+        match mode {
+            ExecutionMode::Distributed => {
+                let session = session.unwrap_or_else(|| self.engine.sessions.session(query_ctx, &self.engine, self.now));
+                let (plan, session) =
+                    Box::pin(distribute_plan(&self.engine, query_ctx, session, plan, logical_plan, PlanPurpose::Execute)).await?;
                 let context = session.task_ctx();
-                let plan = wide_rows::bounded(plan, scope.batch_rows, context.memory_pool())?;
-                scope.await_lag();
-                shards.iter().for_each(|shard| scope.touch(*shard));
-                Ok(Rows { stream: unless_refused(execute_stream(plan.clone(), context)?, scope.clone()), spread: Some(plan) })
+                let plan = wide_rows::apply_batch_limits(plan, query_ctx.batch_rows, context.memory_pool())?;
+                query_ctx.expect_remote_lag();
+                shards.iter().for_each(|shard| query_ctx.record_shard_read(*shard));
+                Ok(PlanOutput {
+                    stream: fail_on_plan_rejection(execute_stream(plan.clone(), context)?, query_ctx.clone()),
+                    distributed_plan: Some(plan),
+                })
             }
-            // What is elsewhere is read from there, row by row.
-            Course::Here | Course::There(_) => {
-                // A plan that was kept has its functions.
-                let context = session.map_or_else(|| self.engine.sessions.bare_context(scope), |session| session.task_ctx());
-                let plan = wide_rows::bounded(plan, scope.batch_rows, context.memory_pool())?;
+            // Remote shards are scanned over RPC.
+            ExecutionMode::Local | ExecutionMode::Forward(_) => {
+                // A cached plan already contains its functions.
+                let context = session.map_or_else(|| self.engine.sessions.execution_context(query_ctx), |session| session.task_ctx());
+                let plan = wide_rows::apply_batch_limits(plan, query_ctx.batch_rows, context.memory_pool())?;
                 Ok(execute_stream(plan, context)?.into())
             }
         }
     }
 
-    /// The other node that has all of what a statement of this form is about, if that is known without a plan. Whoever may ask one
-    /// database only has forms of their own, none of which ever went whole.
-    async fn node_by_form(&self, scope: &Scope, form: &Form, values: &Values) -> Result<Option<NodeId>> {
-        let Some(shard) = self.engine.went_whole.shard(scope, form, values) else { return Ok(None) };
-        match self.course(scope, &BTreeSet::from([shard])).await? {
-            Course::There(node) => Ok(Some(node)),
+    /// Returns the remote node that the route cache predicts for a statement. Clients restricted to
+    /// one database have their own fingerprints, which are never forwarded.
+    async fn predict_node(&self, query_ctx: &QueryContext, fingerprint: &Fingerprint, values: &LiteralValues) -> Result<Option<NodeId>> {
+        let Some(shard) = self.engine.route_cache.predict_shard(query_ctx, fingerprint, values) else { return Ok(None) };
+        match self.execution_mode(query_ctx, &BTreeSet::from([shard])).await? {
+            ExecutionMode::Forward(node) => Ok(Some(node)),
             _ => Ok(None),
         }
     }
 
-    /// Where a plan that reads these shards is run.
-    async fn course(&self, scope: &Scope, shards: &BTreeSet<ShardId>) -> Result<Course> {
-        scope.find(shards).await;
-        let placement = scope.placement();
+    /// Chooses the execution mode for a plan that reads `shards`.
+    async fn execution_mode(&self, query_ctx: &QueryContext, shards: &BTreeSet<ShardId>) -> Result<ExecutionMode> {
+        query_ctx.resolve_placement(shards).await;
+        let placement = query_ctx.placement();
         for &shard in shards.iter().filter(|shard| placement.node_of(**shard).is_none()) {
-            match scope.partial {
-                Partial::Allow => scope.leave_out(shard)?,
-                Partial::Refuse => return Err(cluster::Error::NoLeader { shard }.into()),
+            match query_ctx.partial {
+                PartialResults::Allow => query_ctx.skip_shard(shard)?,
+                PartialResults::Reject => return Err(cluster::Error::NoLeader { shard }.into()),
             }
         }
-        let course = placement.course(shards);
-        match (self.reach, course) {
-            (Reach::Cluster, _) | (_, Course::Here) => Ok(course),
-            (Reach::Here, _) => {
-                let shard = shards.iter().find(|shard| placement.node_of(**shard) != Some(placement.me())).copied().unwrap_or(ShardId(0));
-                Err(Error::Elsewhere { shard, why: format!("shard {shard} is not led by the node that was asked for it") })
+        let mode = placement.execution_mode(shards);
+        match (self.execution_scope, mode) {
+            (ExecutionScope::Cluster, _) | (_, ExecutionMode::Local) => Ok(mode),
+            (ExecutionScope::Local, _) => {
+                let shard =
+                    shards.iter().find(|shard| placement.node_of(**shard) != Some(placement.local_node())).copied().unwrap_or(ShardId(0));
+                Err(Error::ShardMoved { shard, reason: format!("shard {shard} is not led by the node that the query was forwarded to") })
             }
         }
     }
 
-    async fn send_whole(&self, scope: &Arc<Scope>, node: NodeId, lane: Lane, sql: &str) -> Result<Rows> {
-        let statement = calls::Statement { sql: sql.to_owned(), parameters: self.options.parameters.clone() };
-        let (schema, rows) = calls::run(scope.clone(), node, lane, &statement).await?;
-        let stream: SendableRecordBatchStream = Box::pin(RecordBatchStreamAdapter::new(schema, rows.map_err(Error::inside)));
+    async fn forward_statement(
+        &self,
+        query_ctx: &Arc<QueryContext>,
+        node: NodeId,
+        class: ConnectionClass,
+        sql: &str,
+    ) -> Result<PlanOutput> {
+        let request = calls::RunRequest { sql: sql.to_owned(), parameters: self.options.parameters.clone() };
+        let (schema, rows) = calls::run_statement(query_ctx.clone(), node, class, &request).await?;
+        let stream: SendableRecordBatchStream = Box::pin(RecordBatchStreamAdapter::new(schema, rows.map_err(Error::into_datafusion)));
         Ok(stream.into())
     }
 }
 
-/// A command's answer: one row that says what was done.
-fn said(what: String) -> Result<SendableRecordBatchStream> {
+/// Returns the result of a command: one row with its status message.
+fn command_result(message: String) -> Result<SendableRecordBatchStream> {
     let schema = Arc::new(Schema::new(vec![Field::new("result", DataType::Utf8, false)]));
-    let row = RecordBatch::try_new(schema.clone(), vec![Arc::new(StringArray::from(vec![what]))]).map_err(DataFusionError::from)?;
+    let row = RecordBatch::try_new(schema.clone(), vec![Arc::new(StringArray::from(vec![message]))]).map_err(DataFusionError::from)?;
     Ok(Box::pin(RecordBatchStreamAdapter::new(schema, stream::iter([Ok(row)]))))
 }

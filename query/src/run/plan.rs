@@ -1,6 +1,6 @@
-//! The text of a question becomes a plan.
+//! Turns SQL text into a physical plan.
 //!
-//! Subqueries that stand for one value are asked first, and that value takes their place.
+//! Uncorrelated scalar subqueries are evaluated first and replaced by their values.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,157 +18,168 @@ use datafusion::sql::sqlparser::ast;
 use futures::TryStreamExt;
 use futures::future::try_join_all;
 
-use super::dialect::Statements;
-use super::subqueries::{Answers, subqueries};
-use super::{Question, allowed, parameters};
-use crate::corrections::names::natural::PlainNames;
+use super::dialect::AlluviumDialect;
+use super::subqueries::{SubqueryResults, find_scalar_subqueries};
+use super::{QueryExecution, allowed, parameters};
+use crate::corrections::names::natural::NaturalJoinNames;
 use crate::corrections::names::{aliases, named_casts, using, wildcards};
 use crate::corrections::numbers::floats;
 use crate::corrections::subqueries::{first_rows, not_in};
 use crate::corrections::windows::named_windows;
 use crate::corrections::{ignored, short_texts};
-use crate::distribute::placement::shards_of;
-use crate::distribute::{Course, gathered};
+use crate::distribute::placement::scanned_shards;
+use crate::distribute::{ExecutionMode, collect_remote_stats};
 use crate::error::Error;
-use crate::scope::{OrderUse, Scope};
+use crate::scope::{OrderingUse, QueryContext};
 use crate::{Result, limits};
 
-impl Question {
-    /// The plan of a statement, and whether values stand in it that were asked for first.
+impl QueryExecution {
+    /// Returns the logical and the physical plan of a statement, and whether subquery results were
+    /// inlined into them.
     pub(super) async fn plan(
         &self,
-        scope: &Arc<Scope>,
+        query_ctx: &Arc<QueryContext>,
         session: &SessionState,
         sql: &str,
     ) -> Result<(LogicalPlan, Arc<dyn ExecutionPlan>, bool)> {
-        let plan = self.logical(session, sql).await?;
+        let plan = self.logical_plan(session, sql).await?;
         limits::check_plan(&plan)?;
-        allowed::check(&plan)?;
-        // DataFusion takes a query whose name stands in subqueries only for one that is not recursive.
-        refuse_recursion_from_outside(&plan)?;
-        let plan = first_rows::for_each_key(plan, session)?;
-        scope.declares_order.store(profits_from_order(&plan)?, Ordering::Relaxed);
-        *scope.orders_used.lock() = orders_used(&plan)?;
-        let plan = not_in::with_nulls(plan)?;
-        let (plan, answered) = self.with_answers(scope, session, plan).await?;
-        let steps = session.create_physical_plan(&plan).await?;
-        Ok((plan, steps, answered))
+        allowed::ensure_read_only(&plan)?;
+        // DataFusion treats a CTE as non-recursive if it references itself only in subqueries.
+        ensure_no_stray_work_table(&plan)?;
+        let plan = first_rows::rewrite_correlated_limits(plan, session)?;
+        query_ctx.declares_order.store(benefits_from_scan_order(&plan)?, Ordering::Relaxed);
+        *query_ctx.ordering_uses.lock() = ordering_uses(&plan)?;
+        let plan = not_in::rewrite_subquery_predicates(plan)?;
+        let (plan, has_inlined) = self.inline_scalar_subqueries(query_ctx, session, plan).await?;
+        let physical_plan = session.create_physical_plan(&plan).await?;
+        Ok((plan, physical_plan, has_inlined))
     }
 
-    /// The plan of the text as it is written.
-    async fn logical(&self, session: &SessionState, sql: &str) -> Result<LogicalPlan> {
-        let mut statement = self.statement(session, sql)?;
-        let names = in_sql(&mut statement).map(|asked| PlainNames::of(asked)).unwrap_or_default();
-        let plan = self.planned(session, statement, sql).await?;
+    /// Returns the unoptimized logical plan of `sql`.
+    async fn logical_plan(&self, session: &SessionState, sql: &str) -> Result<LogicalPlan> {
+        let mut statement = self.parse_and_bind(session, sql)?;
+        let names = sql_statement(&mut statement).map(|ast| NaturalJoinNames::collect(ast)).unwrap_or_default();
+        let plan = self.plan_statement(session, statement, sql).await?;
         names.check(&plan)?;
         Ok(plan)
     }
 
-    /// The plan of the statement that the text is.
-    async fn planned(&self, session: &SessionState, statement: Statement, sql: &str) -> Result<LogicalPlan> {
-        let refused = match session.statement_to_plan(statement).await {
+    /// Plans `statement`, the parsed form of `sql`. If column names collide, tries again with
+    /// aliased casts.
+    async fn plan_statement(&self, session: &SessionState, statement: Statement, sql: &str) -> Result<LogicalPlan> {
+        let error = match session.statement_to_plan(statement).await {
             Err(e) if named_casts::may_help(&e) => e,
-            planned => return Ok(planned?),
+            result => return Ok(result?),
         };
-        let mut statement = self.statement(session, sql)?;
-        if !in_sql(&mut statement).is_some_and(named_casts::write_out) {
-            return Err(refused.into());
+        let mut statement = self.parse_and_bind(session, sql)?;
+        if !sql_statement(&mut statement).is_some_and(named_casts::write_out) {
+            return Err(error.into());
         }
-        // What else is wrong is told of the text that was written.
-        Ok(session.statement_to_plan(statement).await.map_err(|_| refused)?)
+        // If that fails too, report the error for the statement as it was written.
+        Ok(session.statement_to_plan(statement).await.map_err(|_| error)?)
     }
 
-    /// The statement of the text, with the values of its parameters.
-    fn statement(&self, session: &SessionState, sql: &str) -> Result<Statement> {
+    /// Parses `sql` and binds its parameters.
+    fn parse_and_bind(&self, session: &SessionState, sql: &str) -> Result<Statement> {
         let mut statement = parse(session, sql)?;
-        if let Some(asked) = in_sql(&mut statement).filter(|_| !self.options.parameters.is_empty()) {
-            parameters::put_in(asked, &self.options.parameters, self.engine.options.max_sql_bytes)?;
-            limits::copies::check(asked)?;
-            limits::references::check(asked)?;
+        if let Some(ast) = sql_statement(&mut statement).filter(|_| !self.options.parameters.is_empty()) {
+            parameters::bind_parameters(ast, &self.options.parameters, self.engine.options.max_sql_bytes)?;
+            limits::copies::check(ast)?;
+            limits::references::check(ast)?;
         }
         Ok(statement)
     }
 
-    /// The plan with values in the place of subqueries that give one and depend on nothing around them; inner ones first.
-    async fn with_answers(&self, scope: &Arc<Scope>, session: &SessionState, plan: LogicalPlan) -> Result<(LogicalPlan, bool)> {
-        let mut answers = Answers::default();
-        for subquery in subqueries(&plan)?.into_iter().rev() {
-            if !answers.have(&subquery) {
-                let asked = answers.put_into(subquery.subquery.as_ref().clone())?;
-                let value = self.answer(scope, session, asked).await?;
-                answers.add(subquery, value);
+    /// Evaluates the uncorrelated scalar subqueries, innermost first, and replaces them with their
+    /// values.
+    async fn inline_scalar_subqueries(
+        &self,
+        query_ctx: &Arc<QueryContext>,
+        session: &SessionState,
+        plan: LogicalPlan,
+    ) -> Result<(LogicalPlan, bool)> {
+        let mut results = SubqueryResults::default();
+        for subquery in find_scalar_subqueries(&plan)?.into_iter().rev() {
+            if !results.contains(&subquery) {
+                let subquery_plan = results.inline_into(subquery.subquery.as_ref().clone())?;
+                let value = self.evaluate_scalar(query_ctx, session, subquery_plan).await?;
+                results.insert(subquery, value);
             }
         }
-        match answers.is_empty() {
+        match results.is_empty() {
             true => Ok((plan, false)),
-            false => Ok((answers.put_into(plan)?, true)),
+            false => Ok((results.inline_into(plan)?, true)),
         }
     }
 
-    /// The one value that a plan gives.
-    async fn answer(&self, scope: &Arc<Scope>, session: &SessionState, plan: LogicalPlan) -> Result<ScalarValue> {
-        refuse_recursion_from_outside(&plan)?;
-        // Two are enough to know that it is not one.
+    /// Executes `plan` and returns its single value.
+    async fn evaluate_scalar(&self, query_ctx: &Arc<QueryContext>, session: &SessionState, plan: LogicalPlan) -> Result<ScalarValue> {
+        ensure_no_stray_work_table(&plan)?;
+        // Two rows are enough to detect that there is more than one.
         let plan = LogicalPlanBuilder::from(plan).limit(0, Some(2))?.build()?;
-        let steps = session.create_physical_plan(&plan).await?;
-        let shards = shards_of(&steps);
-        let course = self.course(scope, &shards).await?;
-        if course == Course::Spread {
-            // Its stages end before those of the statement begin, which must find the same read points.
-            let placement = scope.placement();
-            let others = placement.nodes_of(&shards).into_iter().filter(|node| *node != placement.me());
-            try_join_all(others.map(|node| scope.visit(node))).await?;
+        let physical_plan = session.create_physical_plan(&plan).await?;
+        let shards = scanned_shards(&physical_plan);
+        let mode = self.execution_mode(query_ctx, &shards).await?;
+        if mode == ExecutionMode::Distributed {
+            // The subquery's stages end before the main query's stages start, and both must use the
+            // same read views.
+            let placement = query_ctx.placement();
+            let others = placement.nodes_of(&shards).into_iter().filter(|node| *node != placement.local_node());
+            try_join_all(others.map(|node| query_ctx.pin_remote(node))).await?;
         }
-        let mut rows = self.run_plan(scope, Some(session.clone()), steps, Some(&plan), &shards, course).await?;
-        let mut value = ScalarValue::try_from(rows.stream.schema().field(0).data_type())?;
+        let mut output = self.run_plan(query_ctx, Some(session.clone()), physical_plan, Some(&plan), &shards, mode).await?;
+        let mut value = ScalarValue::try_from(output.stream.schema().field(0).data_type())?;
         let mut count = 0;
-        while let Some(batch) = rows.stream.try_next().await? {
+        while let Some(batch) = output.stream.try_next().await? {
             count += batch.num_rows();
             if count > 1 {
-                return Err(Error::sql(
-                    "a subquery that stands for one value gives several rows: choose one, with LIMIT 1 or an aggregate",
-                ));
+                return Err(Error::sql("scalar subquery returned more than one row: select one with LIMIT 1 or an aggregate"));
             }
             if batch.num_rows() == 1 {
                 value = ScalarValue::try_from_array(batch.column(0), 0)?;
             }
         }
-        drop(rows.stream);
-        if let Some(plan) = rows.spread {
-            gathered(plan, scope).await;
+        drop(output.stream);
+        if let Some(plan) = output.distributed_plan {
+            collect_remote_stats(plan, query_ctx).await;
         }
         Ok(value)
     }
 }
 
-/// Whether a plan, or a subquery in it, sorts or makes groups, and none has window functions.
-fn profits_from_order(plan: &LogicalPlan) -> Result<bool> {
+/// Returns whether the plan or one of its subqueries sorts or groups, and none has a window
+/// function.
+fn benefits_from_scan_order(plan: &LogicalPlan) -> Result<bool> {
     let (mut sorts_or_groups, mut has_windows) = (false, false);
-    plan.apply_with_subqueries(|step| {
-        sorts_or_groups |= matches!(step, LogicalPlan::Sort(_) | LogicalPlan::Aggregate(_) | LogicalPlan::Distinct(_));
-        has_windows |= matches!(step, LogicalPlan::Window(_));
+    plan.apply_with_subqueries(|node| {
+        sorts_or_groups |= matches!(node, LogicalPlan::Sort(_) | LogicalPlan::Aggregate(_) | LogicalPlan::Distinct(_));
+        has_windows |= matches!(node, LogicalPlan::Window(_));
         Ok(TreeNodeRecursion::Continue)
     })?;
     Ok(sorts_or_groups && !has_windows)
 }
 
-/// The columns by which a plan, or a subquery in it, sorts first or makes groups, by all names that they have on their way there.
-fn orders_used(plan: &LogicalPlan) -> Result<BTreeMap<String, OrderUse>> {
-    let name_of = |expr: &Expr| expr.try_as_col().map(|column| column.name.clone());
+/// Returns the leading sort keys and the group keys of the plan and its subqueries, under every
+/// name that they have between the scan and their use.
+fn ordering_uses(plan: &LogicalPlan) -> Result<BTreeMap<String, OrderingUse>> {
+    let column_name = |expr: &Expr| expr.try_as_col().map(|column| column.name.clone());
     let mut names = BTreeMap::new();
-    // From the top down: a name is used before it is given, and the use that is nearest to the rows counts.
-    plan.apply_with_subqueries(|step| {
-        match step {
-            LogicalPlan::Sort(sort) => names.extend(sort.expr.first().and_then(|by| name_of(&by.expr)).map(|name| (name, OrderUse::Sort))),
+    // Top-down: a name is used before its alias is defined, and the use closest to the scan wins.
+    plan.apply_with_subqueries(|node| {
+        match node {
+            LogicalPlan::Sort(sort) => {
+                names.extend(sort.expr.first().and_then(|key| column_name(&key.expr)).map(|name| (name, OrderingUse::Sort)))
+            }
             LogicalPlan::Aggregate(groups) => {
-                names.extend(groups.group_expr.iter().filter_map(name_of).map(|name| (name, OrderUse::Groups)))
+                names.extend(groups.group_expr.iter().filter_map(column_name).map(|name| (name, OrderingUse::GroupBy)))
             }
             LogicalPlan::Projection(projection) => {
                 for expr in &projection.expr {
                     if let Expr::Alias(alias) = expr
-                        && let Some(&used) = names.get(&alias.name)
+                        && let Some(&usage) = names.get(&alias.name)
                     {
-                        names.extend(name_of(&alias.expr).map(|name| (name, used)));
+                        names.extend(column_name(&alias.expr).map(|name| (name, usage)));
                     }
                 }
             }
@@ -179,57 +190,60 @@ fn orders_used(plan: &LogicalPlan) -> Result<BTreeMap<String, OrderUse>> {
     Ok(names)
 }
 
-/// Refuses a plan that reads what a recursion has given so far outside of it, where that is not there.
-fn refuse_recursion_from_outside(plan: &LogicalPlan) -> Result<()> {
+/// Rejects a plan that reads the work table of a recursive CTE outside the recursion, where it does
+/// not exist.
+fn ensure_no_stray_work_table(plan: &LogicalPlan) -> Result<()> {
     let mut found = false;
-    plan.apply_with_subqueries(|step| {
-        if let LogicalPlan::RecursiveQuery(_) = step {
+    plan.apply_with_subqueries(|node| {
+        if let LogicalPlan::RecursiveQuery(_) = node {
             return Ok(TreeNodeRecursion::Jump);
         }
-        found |= matches!(step, LogicalPlan::TableScan(scan) if source_as_provider(&scan.source)
+        found |= matches!(node, LogicalPlan::TableScan(scan) if source_as_provider(&scan.source)
             .is_ok_and(|provider| (provider.as_ref() as &dyn std::any::Any).is::<CteWorkTable>()));
         Ok(if found { TreeNodeRecursion::Stop } else { TreeNodeRecursion::Continue })
     })?;
     match found {
-        true => Err(Error::sql("a subquery cannot read the WITH RECURSIVE query that it is in: join with that instead")),
+        true => Err(Error::sql("a subquery cannot reference the enclosing WITH RECURSIVE query: use a join instead")),
         false => Ok(()),
     }
 }
 
-/// The one statement of the text.
+/// Parses `sql`, which must be exactly one statement, and applies the AST-level limits and
+/// rewrites.
 pub(crate) fn parse(session: &SessionState, sql: &str) -> Result<Statement> {
     let mut statements = DFParserBuilder::new(sql)
-        .with_dialect(&Statements::default())
+        .with_dialect(&AlluviumDialect::default())
         .with_recursion_limit(session.config_options().sql_parser.recursion_limit.get())
         .build()?
         .parse_statements()
-        .map_err(|e| Error::from(e).in_text(sql))?;
+        .map_err(|e| Error::from(e).with_eof_position(sql))?;
     match (statements.pop_front(), statements.is_empty()) {
         (Some(mut statement), true) => {
-            if let Some(asked) = in_sql(&mut statement) {
-                limits::check_lists(asked)?;
-                short_texts::write_out(asked);
-                floats::write_out(asked);
-                ignored::check(asked, session)?;
-                named_windows::write_out(asked)?;
-                limits::copies::check(asked)?;
-                limits::references::check(asked)?;
-                wildcards::write_out(asked);
-                using::write_out(asked)?;
-                aliases::write_out(asked, session);
+            if let Some(ast) = sql_statement(&mut statement) {
+                limits::check_lists(ast)?;
+                short_texts::truncate_varchar_casts(ast);
+                floats::widen_float_casts(ast);
+                ignored::ensure_supported(ast, session)?;
+                named_windows::inline_named_windows(ast)?;
+                limits::copies::check(ast)?;
+                limits::references::check(ast)?;
+                wildcards::write_out(ast);
+                using::resolve_join_columns(ast)?;
+                aliases::resolve_shadowed_names(ast, session);
             }
             Ok(statement)
         }
-        (Some(_), false) => Err(Error::sql("one statement at a time: the text has several")),
-        (None, _) => Err(Error::sql("the text has no statement")),
+        (Some(_), false) => Err(Error::sql("multiple statements are not supported: send one at a time")),
+        (None, _) => Err(Error::sql("the SQL text contains no statement")),
     }
 }
 
-/// What is said in SQL, be it behind EXPLAIN; `None` where it is a statement of DataFusion's own.
-fn in_sql(statement: &mut Statement) -> Option<&mut ast::Statement> {
+/// Returns the sqlparser statement, looking through `EXPLAIN`, or `None` for one of DataFusion's
+/// extension statements.
+fn sql_statement(statement: &mut Statement) -> Option<&mut ast::Statement> {
     match statement {
-        Statement::Statement(asked) => Some(asked.as_mut()),
-        Statement::Explain(explain) => in_sql(&mut explain.statement),
+        Statement::Statement(ast) => Some(ast.as_mut()),
+        Statement::Explain(explain) => sql_statement(&mut explain.statement),
         _ => None,
     }
 }

@@ -1,8 +1,9 @@
-//! Subqueries that stand for one value and depend on nothing around them: `v > (SELECT avg(v) FROM t)`.
+//! Uncorrelated scalar subqueries, as in `v > (SELECT avg(v) FROM t)`.
 //!
-//! They are asked first, and the statement is planned with their values. DataFusion would run them as steps beside the plan, which
-//! cannot be cut into stages, or as joins, which answer several rows where there may be one. And it takes a condition that names no
-//! column below an aggregate: `HAVING (SELECT …) > 5` would leave a count of nothing where there is to be no row.
+//! They are evaluated first, and the statement is planned with their values. DataFusion would run
+//! them either as side plans, which cannot be split into stages, or as joins, which accept several
+//! rows where only one is allowed. It also pushes a predicate without column references below an
+//! aggregate, so `HAVING (SELECT …) > 5` would return a zero count instead of no row.
 
 use std::cell::Cell;
 
@@ -10,70 +11,71 @@ use datafusion::common::tree_node::{Transformed, TreeNode, TreeNodeRecursion};
 use datafusion::common::{Result, ScalarValue};
 use datafusion::logical_expr::{Expr, LogicalPlan, Subquery};
 
-use crate::expressions::changed;
+use crate::expressions::rewrite_node_exprs;
 
-/// Bytes of the values that are put into a plan, each as often as it stands there.
-const MAX_PUT_BYTES: usize = 128 << 20;
+/// Maximum total size in bytes of the values inlined into a plan, counting every occurrence.
+const MAX_INLINED_BYTES: usize = 128 << 20;
 
-/// All of them in a plan, those within others after these.
-pub(crate) fn subqueries(plan: &LogicalPlan) -> Result<Vec<Subquery>> {
-    let mut found = Vec::new();
-    plan.apply_with_subqueries(|step| {
-        step.apply_expressions(|expression| {
+/// Returns the uncorrelated scalar subqueries of `plan`, outer ones before those nested in them.
+pub(crate) fn find_scalar_subqueries(plan: &LogicalPlan) -> Result<Vec<Subquery>> {
+    let mut subqueries = Vec::new();
+    plan.apply_with_subqueries(|node| {
+        node.apply_expressions(|expression| {
             expression.apply(|e| {
                 if let Expr::ScalarSubquery(subquery) = e
                     && subquery.outer_ref_columns.is_empty()
                 {
-                    found.push(subquery.clone());
+                    subqueries.push(subquery.clone());
                 }
                 Ok(TreeNodeRecursion::Continue)
             })
         })
     })?;
-    Ok(found)
+    Ok(subqueries)
 }
 
-/// Their values, as far as they are known.
+/// The values of the subqueries evaluated so far.
 #[derive(Default)]
-pub(crate) struct Answers(Vec<(Subquery, ScalarValue)>);
+pub(crate) struct SubqueryResults(Vec<(Subquery, ScalarValue)>);
 
-impl Answers {
+impl SubqueryResults {
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    pub(crate) fn have(&self, subquery: &Subquery) -> bool {
-        self.0.iter().any(|(known, _)| known == subquery)
+    pub(crate) fn contains(&self, subquery: &Subquery) -> bool {
+        self.0.iter().any(|(evaluated, _)| evaluated == subquery)
     }
 
-    pub(crate) fn add(&mut self, subquery: Subquery, value: ScalarValue) {
+    pub(crate) fn insert(&mut self, subquery: Subquery, value: ScalarValue) {
         self.0.push((subquery, value));
     }
 
-    /// The plan with values where they were asked for; columns keep their names.
-    pub(crate) fn put_into(&self, plan: LogicalPlan) -> Result<LogicalPlan> {
+    /// Replaces the evaluated subqueries in `plan` with their values, preserving column names.
+    pub(crate) fn inline_into(&self, plan: LogicalPlan) -> Result<LogicalPlan> {
         if self.is_empty() {
             return Ok(plan);
         }
         let bytes = Cell::new(0);
-        let value = |e: Expr| {
+        let inline_value = |e: Expr| {
             let Expr::ScalarSubquery(subquery) = &e else { return Ok(Transformed::no(e)) };
-            Ok(match self.0.iter().find(|(known, _)| known == subquery) {
+            Ok(match self.0.iter().find(|(evaluated, _)| evaluated == subquery) {
                 Some((_, value)) => {
                     bytes.set(bytes.get() + value.size());
-                    if bytes.get() > MAX_PUT_BYTES {
+                    if bytes.get() > MAX_INLINED_BYTES {
                         let message =
-                            format!("the values of subqueries take more than {MAX_PUT_BYTES} bytes in its plan: join their rows instead");
-                        return Err(crate::Error::OverMemory { message }.inside());
+                            format!("scalar subquery results take more than {MAX_INLINED_BYTES} bytes in the plan: use a join instead");
+                        return Err(crate::Error::MemoryLimitExceeded { message }.into_datafusion());
                     }
                     Transformed::new(Expr::Literal(value.clone(), None), true, TreeNodeRecursion::Jump)
                 }
                 None => Transformed::no(e),
             })
         };
-        let plan = plan.transform_down_with_subqueries(|step| changed(step, |expression| expression.transform_down(value)))?;
-        // A value is never NULL where a subquery may have been.
-        let plan = plan.data.transform_up_with_subqueries(|step| Ok(Transformed::yes(step.recompute_schema()?)))?;
+        let plan =
+            plan.transform_down_with_subqueries(|node| rewrite_node_exprs(node, |expression| expression.transform_down(inline_value)))?;
+        // A literal's nullability may differ from that of the subquery it replaces.
+        let plan = plan.data.transform_up_with_subqueries(|node| Ok(Transformed::yes(node.recompute_schema()?)))?;
         Ok(plan.data)
     }
 }

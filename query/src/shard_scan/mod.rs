@@ -1,8 +1,10 @@
-//! The leaf of every plan: reads some columns of one table from each of its shards, one partition a shard.
+//! The leaf operator of every plan. It reads some columns of one table, with one partition per
+//! shard.
 //!
-//! A shard of this node is read here (`read`), one of another node there ([`calls::scan`]): a plan runs anywhere. Rows come
-//! out in order of tags and time, which the plan is told so that it need not sort. Where it is told of no order that needs
-//! all days merged, they come day after day.
+//! Local shards are read directly (`scan::local`) and remote shards over RPC (`rpc::client`), so a
+//! plan can run on any node. Rows are ordered by tags and time, and the scan declares that ordering
+//! so that the plan need not sort. If it declares no ordering that requires merging all days, it
+//! reads one day after the other.
 
 mod read;
 
@@ -32,200 +34,208 @@ use datafusion::physical_plan::{DisplayAs, DisplayFormatType, ExecutionPlan, Pla
 use futures::StreamExt;
 use futures::stream::{self, BoxStream, TryStreamExt};
 use model::{Epoch, NodeId, ShardId, TableSchema, Timestamp};
-use storage::scan::Sweep;
+use storage::scan::ScanDirection;
 use storage::{ScanColumn, ScanRequest};
 
 use crate::distribute::calls;
-use crate::distribute::leaf::Leaf;
-use crate::engine::{Partial, Shortcuts};
+use crate::distribute::leaf::ScanSpec;
+use crate::engine::{Optimizations, PartialResults};
 use crate::error::Error;
-use crate::scope::{OrderUse, Scope};
-use crate::sweep::Wanted;
-use crate::table::Which;
+use crate::scope::{OrderingUse, QueryContext};
+use crate::sweep::DynamicTimeFilter;
+use crate::table::ScanKind;
 
-use self::read::Read;
+use self::read::LocalScan;
 
-/// Columns of files that a scan decodes at once for an order which nobody has asked for: a few hundred MB.
+/// Maximum number of column decoders that a scan opens at once for an ordering that the query does
+/// not use: a few hundred MB.
 const MAX_DECODERS: usize = 1_024;
-/// And for one that makes groups cheaper: these can spill, and decoders cannot.
+/// The limit for an ordering that speeds up an aggregate. Aggregates can spill, but decoders
+/// cannot.
 const MAX_DECODERS_FOR_GROUPS: usize = 4 * MAX_DECODERS;
-/// And for one that spares a sort of all rows.
+/// The limit for an ordering that avoids a full sort.
 const MAX_DECODERS_FOR_SORT: usize = 16 * MAX_DECODERS;
 
-/// Rows read, as the plan's figures name them.
+/// Name of the operator metric for rows read.
 pub(crate) const ROWS_SCANNED: &str = "rows_scanned";
-/// How old the rows of a stale read may be.
+/// Name of the operator metric for the staleness of a stale read.
 pub(crate) const LAG_MS: &str = "lag_ms";
 
-/// What a scan is made of.
+/// The configuration of a [`ShardScanExec`].
 #[derive(Clone)]
-pub(crate) struct ScanParts {
-    /// Database and table, for people.
+pub(crate) struct ScanConfig {
+    /// Qualified table name, for display.
     pub name: String,
-    pub which: Which,
+    pub kind: ScanKind,
     pub request: ScanRequest,
     pub schema: SchemaRef,
-    /// One partition each; the partitions beyond them are empty.
+    /// The shards, one per partition. Any further partitions are empty.
     pub shards: Vec<ShardId>,
-    /// The versions of the shards' ranges that the scan was planned with.
+    /// Range version of each shard at planning time.
     pub versions: BTreeMap<ShardId, Epoch>,
     pub partitions: usize,
-    /// Where shards are read; those that are not named here are where the query's placement says.
+    /// The node that reads each shard. Shards not listed here follow the query's placement.
     pub nodes: BTreeMap<ShardId, NodeId>,
-    /// An upper bound of each shard's rows, where it could be told.
-    pub rows: Vec<Option<u64>>,
+    /// Upper bound on the row count of each shard, if known.
+    pub row_estimates: Vec<Option<u64>>,
     pub limit: Option<usize>,
-    /// Whether the plan is told that rows come out in order of tags and time, as long as it does not sweep.
+    /// Whether the scan declares its ordering by tags and time. Ignored for a time-ordered scan.
     pub ordered: bool,
-    /// From which end of time the rows are read, if not in order of tags and time.
-    pub sweep: Option<Sweep>,
-    /// What the steps above can still use; only a sweep asks.
-    pub wanted: Wanted,
+    /// Direction of a time-ordered scan, or `None` to read in order of tags and time.
+    pub time_order: Option<ScanDirection>,
+    /// Dynamic filters from the operators above. Only a time-ordered scan uses them.
+    pub time_filter: DynamicTimeFilter,
 }
 
-/// Reads one table from some shards.
+/// Scans one table in a set of shards.
 #[derive(Clone)]
 pub(crate) struct ShardScanExec {
-    parts: ScanParts,
-    /// Asked for the shards' nodes when the plan is shown.
+    config: ScanConfig,
+    /// Used to look up the shards' nodes for `EXPLAIN`.
     cluster: Arc<Cluster>,
     properties: Arc<PlanProperties>,
     metrics: ExecutionPlanMetricsSet,
 }
 
 impl ShardScanExec {
-    /// The scan of a query that is being planned here.
+    /// Creates the scan for a query that is being planned on this node.
     pub(crate) async fn plan(
-        scope: &Scope,
+        query_ctx: &QueryContext,
         name: String,
-        which: Which,
+        kind: ScanKind,
         request: ScanRequest,
         schema: SchemaRef,
         shards: Vec<ShardId>,
     ) -> Result<ShardScanExec> {
-        let versions = scope.versions(&shards);
-        let (mut rows, mut decoders) = (Vec::with_capacity(shards.len()), 0);
+        let versions = query_ctx.range_versions(&shards);
+        let (mut row_estimates, mut decoders) = (Vec::with_capacity(shards.len()), 0);
         for &shard in &shards {
-            let here = scope.placement().node_of(shard) == Some(scope.placement().me());
-            rows.push(match scope.shortcuts {
-                Shortcuts::On if here => {
-                    let point = scope.read_point(shard, versions.get(&shard).copied()).await.map_err(Error::inside)?;
-                    decoders += point.as_ref().map_or(0, |point| point.view.decoders(&request));
-                    point.map(|point| point.view.estimate(&request)).filter(|rows| *rows < u64::MAX)
+            let is_local = query_ctx.placement().node_of(shard) == Some(query_ctx.placement().local_node());
+            row_estimates.push(match query_ctx.optimizations {
+                Optimizations::On if is_local => {
+                    let read = query_ctx.shard_read(shard, versions.get(&shard).copied()).await.map_err(Error::into_datafusion)?;
+                    decoders += read.as_ref().map_or(0, |read| read.view.max_decoders(&request));
+                    read.map(|read| read.view.estimate_rows(&request)).filter(|rows| *rows < u64::MAX)
                 }
                 _ => None,
             });
         }
-        let parts = ScanParts {
+        let config = ScanConfig {
             name,
-            which,
+            kind,
             request,
             schema,
             partitions: shards.len(),
             shards,
             versions,
             nodes: BTreeMap::new(),
-            rows,
+            row_estimates,
             limit: None,
-            ordered: scope.shortcuts == Shortcuts::On && which == Which::Every && scope.declares_order.load(Relaxed),
-            sweep: None,
-            wanted: Wanted::default(),
+            ordered: query_ctx.optimizations == Optimizations::On && kind == ScanKind::All && query_ctx.declares_order.load(Relaxed),
+            time_order: None,
+            time_filter: DynamicTimeFilter::default(),
         };
-        let scan = ShardScanExec::of(parts, scope.cluster.clone());
-        let most = match scan.parts.request.table.tags().first().and_then(|tag| scope.orders_used.lock().get(&*tag.name).copied()) {
-            None => MAX_DECODERS,
-            Some(OrderUse::Groups) => MAX_DECODERS_FOR_GROUPS,
-            Some(OrderUse::Sort) => MAX_DECODERS_FOR_SORT,
-        };
-        // In the order of series all days are read at once; without it one after the other.
-        Ok(match decoders > most && !scan.may_go_by_time() {
-            true => ShardScanExec::of(ScanParts { ordered: false, ..scan.parts }, scan.cluster),
+        let scan = ShardScanExec::new(config, query_ctx.cluster.clone());
+        let max_decoders =
+            match scan.config.request.table.tags().first().and_then(|tag| query_ctx.ordering_uses.lock().get(&*tag.name).copied()) {
+                None => MAX_DECODERS,
+                Some(OrderingUse::GroupBy) => MAX_DECODERS_FOR_GROUPS,
+                Some(OrderingUse::Sort) => MAX_DECODERS_FOR_SORT,
+            };
+        // An ordered scan reads all days at once; an unordered one reads them one at a time.
+        Ok(match decoders > max_decoders && !scan.can_read_by_day() {
+            true => ShardScanExec::new(ScanConfig { ordered: false, ..scan.config }, scan.cluster),
             false => scan,
         })
     }
 
-    /// The scan of these parts.
-    pub(crate) fn of(parts: ScanParts, cluster: Arc<Cluster>) -> ShardScanExec {
-        assert!(parts.shards.len() <= parts.partitions, "each shard has a partition");
-        let equivalence = match parts.ordered && parts.sweep.is_none() {
-            true => EquivalenceProperties::new_with_orderings(parts.schema.clone(), ordering(&parts.request, &parts.schema)),
-            false => EquivalenceProperties::new(parts.schema.clone()),
+    /// Creates a scan from its configuration.
+    pub(crate) fn new(config: ScanConfig, cluster: Arc<Cluster>) -> ShardScanExec {
+        assert!(config.shards.len() <= config.partitions, "each shard has a partition");
+        let equivalence = match config.ordered && config.time_order.is_none() {
+            true => EquivalenceProperties::new_with_orderings(config.schema.clone(), storage_ordering(&config.request, &config.schema)),
+            false => EquivalenceProperties::new(config.schema.clone()),
         };
-        let partitioning = Partitioning::UnknownPartitioning(parts.partitions);
+        let partitioning = Partitioning::UnknownPartitioning(config.partitions);
         let properties = PlanProperties::new(equivalence, partitioning, EmissionType::Incremental, Boundedness::Bounded);
-        ShardScanExec { parts, cluster, properties: Arc::new(properties), metrics: ExecutionPlanMetricsSet::new() }
+        ShardScanExec { config, cluster, properties: Arc::new(properties), metrics: ExecutionPlanMetricsSet::new() }
     }
 
-    pub(crate) fn parts(&self) -> &ScanParts {
-        &self.parts
+    pub(crate) fn config(&self) -> &ScanConfig {
+        &self.config
     }
 
-    /// The shards that it reads.
+    /// Returns the shards that the scan reads.
     pub(crate) fn shards(&self) -> &[ShardId] {
-        &self.parts.shards
+        &self.config.shards
     }
 
-    /// The scan may stop after so many rows of each shard.
+    /// Lets the scan stop after `limit` rows per shard.
     pub(crate) fn with_limit(mut self, limit: Option<usize>) -> ShardScanExec {
-        self.parts.limit = limit;
+        self.config.limit = limit;
         self
     }
 
-    /// The scan span by span from one end of time, in no other order, if `column` is its time. It does so only once it
-    /// knows of a filter that can make it end early.
-    pub(crate) fn sweeping(&self, column: usize, sweep: Sweep) -> Option<ShardScanExec> {
-        if self.parts.which == Which::Latest || self.time_column() != Some(column) {
+    /// Returns a time-ordered version of the scan, if `column` is its time column.
+    ///
+    /// That version reads one time range after the other in `direction` and declares no ordering.
+    /// It only takes effect once a dynamic filter that can end it early is pushed down.
+    pub(crate) fn with_time_order(&self, column: usize, direction: ScanDirection) -> Option<ShardScanExec> {
+        if self.config.kind == ScanKind::Latest || self.time_column() != Some(column) {
             return None;
         }
-        Some(ShardScanExec::of(ScanParts { sweep: Some(sweep), ..self.parts.clone() }, self.cluster.clone()))
+        Some(ShardScanExec::new(ScanConfig { time_order: Some(direction), ..self.config.clone() }, self.cluster.clone()))
     }
 
-    /// The scan for a reader whose answer is made of the newest row of each series, whatever others there are.
-    pub(crate) fn at_least_latest(&self) -> ShardScanExec {
-        ShardScanExec::of(ScanParts { which: Which::AtLeastLatest, ..self.parts.clone() }, self.cluster.clone())
+    /// Returns the scan for a consumer whose result depends only on the latest row of each series.
+    pub(crate) fn with_latest_if_cached(&self) -> ShardScanExec {
+        ShardScanExec::new(ScanConfig { kind: ScanKind::LatestIfCached, ..self.config.clone() }, self.cluster.clone())
     }
 
-    /// From which end of time to read, where the time stands among the columns, which times are wanted.
-    fn sweep(&self) -> Option<(Sweep, usize, Wanted)> {
-        let (sweep, time) = (self.parts.sweep?, self.time_column()?);
-        self.parts.wanted.looks_at(time).then(|| (sweep, time, self.parts.wanted.clone()))
+    /// Returns the direction, the index of the time column and the dynamic filter, if the scan is
+    /// time-ordered.
+    fn time_ordered_params(&self) -> Option<(ScanDirection, usize, DynamicTimeFilter)> {
+        let (direction, time) = (self.config.time_order?, self.time_column()?);
+        self.config.time_filter.references_column(time).then(|| (direction, time, self.config.time_filter.clone()))
     }
 
-    /// Whether the order that the plan is told of stays though older rows come first: it has, besides the time, only tags
-    /// of which one value is read.
-    fn may_go_by_time(&self) -> bool {
-        let request = &self.parts.request;
-        let stays = |by: &PhysicalSortExpr| match by.expr.downcast_ref::<Column>().map(|column| request.projection[column.index()]) {
+    /// Returns whether the declared ordering still holds when days are read one after the other.
+    /// That is the case if every tag in it is restricted to one value.
+    fn can_read_by_day(&self) -> bool {
+        let request = &self.config.request;
+        let is_preserved = |key: &PhysicalSortExpr| match key.expr.downcast_ref::<Column>().map(|column| request.projection[column.index()])
+        {
             Some(ScanColumn::Column(tag)) => request.tags.iter().any(|filter| filter.column == tag && filter.values.len() == 1),
             Some(ScanColumn::Time) => true,
             None => false,
         };
-        self.properties.output_ordering().is_none_or(|order| order.iter().all(stays))
+        self.properties.output_ordering().is_none_or(|order| order.iter().all(is_preserved))
     }
 
-    /// Where its shards are, in the words of EXPLAIN.
-    fn place(&self) -> String {
-        let shards = self.parts.shards.iter();
+    /// Describes the location of the shards, for `EXPLAIN`.
+    fn describe_placement(&self) -> String {
+        let shards = self.config.shards.iter();
         let nodes: BTreeSet<Option<NodeId>> =
-            shards.map(|shard| self.parts.nodes.get(shard).copied().or_else(|| self.cluster.leader(*shard))).collect();
+            shards.map(|shard| self.config.nodes.get(shard).copied().or_else(|| self.cluster.leader(*shard))).collect();
         let name = |node: NodeId| self.cluster.node(node).map_or_else(|| node.to_string(), |n| n.name);
-        let mut names: Vec<String> = nodes.into_iter().map(|node| node.map_or_else(|| "nobody".to_owned(), name)).collect();
+        let mut names: Vec<String> = nodes.into_iter().map(|node| node.map_or_else(|| "unknown".to_owned(), name)).collect();
         names.sort();
-        format!("{} of {} shards, nodes=[{}]", self.parts.shards.len(), self.cluster.shards().len(), names.join(", "))
+        format!("{} of {} shards, nodes=[{}]", self.config.shards.len(), self.cluster.shards().len(), names.join(", "))
     }
 
     fn time_column(&self) -> Option<usize> {
-        self.parts.request.projection.iter().position(|c| *c == ScanColumn::Time)
+        self.config.request.projection.iter().position(|c| *c == ScanColumn::Time)
     }
 }
 
-/// Whether a filter changes while the query runs.
-pub(crate) fn changes(filter: &Arc<dyn PhysicalExpr>) -> bool {
+/// Returns whether `filter` contains a dynamic filter.
+pub(crate) fn is_dynamic_filter(filter: &Arc<dyn PhysicalExpr>) -> bool {
     DynamicFilterTracking::classify(filter).contains_dynamic_filter()
 }
 
-/// The order that rows come out in, as far as the projection has its columns: tags in key order, absent first, then time.
-fn ordering(request: &ScanRequest, schema: &SchemaRef) -> Option<Vec<PhysicalSortExpr>> {
+/// Returns the longest prefix of the storage order that the projection contains: the tags in key
+/// order with nulls first, then the time.
+fn storage_ordering(request: &ScanRequest, schema: &SchemaRef) -> Option<Vec<PhysicalSortExpr>> {
     let key = request.table.tags().into_iter().map(|c| ScanColumn::Column(c.id)).chain([ScanColumn::Time]);
     let options = SortOptions { descending: false, nulls_first: true };
     let order: Vec<PhysicalSortExpr> = key
@@ -248,9 +258,10 @@ impl ExecutionPlan for ShardScanExec {
         Vec::new()
     }
 
-    /// The filters that it looks at: whoever makes them gives them up where nobody does.
+    /// Reports the dynamic filters that the scan uses. Their producers drop filters that have no
+    /// consumer.
     fn apply_expressions(&self, f: &mut dyn FnMut(&Arc<dyn PhysicalExpr>) -> Result<TreeNodeRecursion>) -> Result<TreeNodeRecursion> {
-        for filter in self.parts.wanted.filters() {
+        for filter in self.config.time_filter.filters() {
             if f(filter)? == TreeNodeRecursion::Stop {
                 return Ok(TreeNodeRecursion::Stop);
             }
@@ -258,15 +269,15 @@ impl ExecutionPlan for ShardScanExec {
         Ok(TreeNodeRecursion::Continue)
     }
 
-    #[allow(deprecated)] // The trait still demands it; DataFusion calls `replace_children`.
+    #[allow(deprecated)] // The trait still requires it; DataFusion calls `replace_children`.
     fn with_new_children(self: Arc<Self>, _children: Vec<Arc<dyn ExecutionPlan>>) -> Result<Arc<dyn ExecutionPlan>> {
         Ok(self)
     }
 
-    /// What the steps above wanted in one run says nothing of the next.
+    /// Clears the dynamic filters, which are only valid for one execution.
     fn reset_state(self: Arc<Self>) -> Result<Arc<dyn ExecutionPlan>> {
         let mut scan = (*self).clone();
-        scan.parts.wanted = Wanted::default();
+        scan.config.time_filter = DynamicTimeFilter::default();
         scan.metrics = ExecutionPlanMetricsSet::new();
         Ok(Arc::new(scan))
     }
@@ -278,8 +289,8 @@ impl ExecutionPlan for ShardScanExec {
     fn statistics_from_inputs(&self, _inputs: &[Arc<Statistics>], args: &StatisticsArgs) -> Result<Arc<Statistics>> {
         let mut statistics = Statistics::new_unknown(&self.schema());
         let rows: Option<u64> = match args.partition() {
-            Some(i) => self.parts.rows.get(i).copied().flatten(),
-            None if self.parts.rows.len() == self.parts.shards.len() => self.parts.rows.iter().copied().sum(),
+            Some(i) => self.config.row_estimates.get(i).copied().flatten(),
+            None if self.config.row_estimates.len() == self.config.shards.len() => self.config.row_estimates.iter().copied().sum(),
             None => None,
         };
         if let Some(rows) = rows {
@@ -288,21 +299,22 @@ impl ExecutionPlan for ShardScanExec {
         Ok(Arc::new(statistics))
     }
 
-    /// A sweep notes the filters that change while the query runs; the rows that they leave out stay in the answer.
+    /// A time-ordered scan records the dynamic filters. It uses them only for pruning, so it
+    /// reports them as not pushed down.
     fn handle_child_pushdown_result(
         &self,
         phase: FilterPushdownPhase,
         filters: ChildPushdownResult,
         _config: &ConfigOptions,
     ) -> Result<FilterPushdownPropagation<Arc<dyn ExecutionPlan>>> {
-        let changing: Vec<_> = filters.parent_filters.iter().map(|f| f.filter.clone()).filter(changes).collect();
-        let answer = FilterPushdownPropagation::with_parent_pushdown_result(vec![PushedDown::No; filters.parent_filters.len()]);
-        if phase != FilterPushdownPhase::Post || changing.is_empty() || self.parts.sweep.is_none() {
-            return Ok(answer);
+        let dynamic_filters: Vec<_> = filters.parent_filters.iter().map(|f| f.filter.clone()).filter(is_dynamic_filter).collect();
+        let propagation = FilterPushdownPropagation::with_parent_pushdown_result(vec![PushedDown::No; filters.parent_filters.len()]);
+        if phase != FilterPushdownPhase::Post || dynamic_filters.is_empty() || self.config.time_order.is_none() {
+            return Ok(propagation);
         }
         let mut linked = self.clone();
-        linked.parts.wanted = Wanted::new(changing);
-        Ok(answer.with_updated_node(Arc::new(linked)))
+        linked.config.time_filter = DynamicTimeFilter::new(dynamic_filters);
+        Ok(propagation.with_updated_node(Arc::new(linked)))
     }
 
     fn supports_limit_pushdown(&self) -> bool {
@@ -314,94 +326,94 @@ impl ExecutionPlan for ShardScanExec {
     }
 
     fn fetch(&self) -> Option<usize> {
-        self.parts.limit
+        self.config.limit
     }
 
     fn execute(&self, partition: usize, context: Arc<TaskContext>) -> Result<SendableRecordBatchStream> {
-        let scope = Scope::of(context.session_config())?;
+        let query_ctx = QueryContext::from_config(context.session_config())?;
         let schema = self.schema();
-        let Some(&shard) = self.parts.shards.get(partition) else {
+        let Some(&shard) = self.config.shards.get(partition) else {
             return Ok(Box::pin(EmptyRecordBatchStream::new(schema)));
         };
         let baseline = BaselineMetrics::new(&self.metrics, partition);
         let scanned = MetricBuilder::new(&self.metrics).counter(ROWS_SCANNED, partition);
-        let counted = Counted { scope: scope.clone(), left: self.parts.limit.unwrap_or(usize::MAX), baseline, scanned };
-        let node = self.parts.nodes.get(&shard).copied().or_else(|| scope.placement().node_of(shard));
+        let limiter = OutputLimiter { query_ctx: query_ctx.clone(), remaining: self.config.limit.unwrap_or(usize::MAX), baseline, scanned };
+        let node = self.config.nodes.get(&shard).copied().or_else(|| query_ctx.placement().node_of(shard));
         let rows: BoxStream<'static, Result<RecordBatch>> = match node {
-            Some(node) if node == scope.placement().me() => {
+            Some(node) if node == query_ctx.placement().local_node() => {
                 let lag = MetricBuilder::new(&self.metrics).gauge(LAG_MS, partition);
-                let version = self.parts.versions.get(&shard).copied();
-                let by_time = scope.shortcuts == Shortcuts::On && self.may_go_by_time();
-                let read = Read {
-                    scope,
+                let version = self.config.versions.get(&shard).copied();
+                let by_day = query_ctx.optimizations == Optimizations::On && self.can_read_by_day();
+                let read = LocalScan {
+                    query_ctx,
                     shard,
                     version,
-                    which: self.parts.which,
-                    by_time,
-                    request: self.parts.request.clone(),
-                    sweep: self.sweep(),
-                    counted,
+                    kind: self.config.kind,
+                    by_day,
+                    request: self.config.request.clone(),
+                    time_order: self.time_ordered_params(),
+                    limiter,
                     lag,
                     memory: MemoryConsumer::new(format!("ShardScan[{shard}]")).register(context.memory_pool()),
                     pool: context.memory_pool().clone(),
                 };
-                stream::once(read.begin()).try_flatten().boxed()
+                stream::once(read.start()).try_flatten().boxed()
             }
             Some(node) => {
-                let leaf = Leaf::of_one(&self.parts, shard, node);
-                stream::once(far(scope, shard, node, leaf, counted)).try_flatten().boxed()
+                let spec = ScanSpec::for_shard(&self.config, shard, node);
+                stream::once(scan_remote(query_ctx, shard, node, spec, limiter)).try_flatten().boxed()
             }
-            None if scope.partial == Partial::Allow => {
-                scope.leave_out(shard).map_err(|e| scope.fail(e))?;
+            None if query_ctx.partial == PartialResults::Allow => {
+                query_ctx.skip_shard(shard).map_err(|e| query_ctx.wrap_error(e))?;
                 stream::empty().boxed()
             }
-            None => return Err(scope.fail(cluster::Error::NoLeader { shard }.into())),
+            None => return Err(query_ctx.wrap_error(cluster::Error::NoLeader { shard }.into())),
         };
         Ok(Box::pin(RecordBatchStreamAdapter::new(schema, rows)))
     }
 }
 
-/// The rows of a shard that another node reads.
-async fn far(
-    scope: Arc<Scope>,
+/// Scans a shard on another node.
+async fn scan_remote(
+    query_ctx: Arc<QueryContext>,
     shard: ShardId,
     node: NodeId,
-    leaf: Leaf,
-    counted: Counted,
+    spec: ScanSpec,
+    limiter: OutputLimiter,
 ) -> Result<BoxStream<'static, Result<RecordBatch>>> {
-    let failed = scope.clone();
-    let rows = calls::scan(scope.clone(), node, leaf).await.map_err(|e| failed.fail(e))?;
-    scope.touch(shard);
-    let rows = rows.map_err(move |e| failed.fail(e));
-    Ok(stream::try_unfold((rows, counted), |(mut rows, mut counted)| async move {
-        if counted.left > 0
+    let error_ctx = query_ctx.clone();
+    let rows = calls::scan_shard(query_ctx.clone(), node, spec).await.map_err(|e| error_ctx.wrap_error(e))?;
+    query_ctx.record_shard_read(shard);
+    let rows = rows.map_err(move |e| error_ctx.wrap_error(e));
+    Ok(stream::try_unfold((rows, limiter), |(mut rows, mut limiter)| async move {
+        if limiter.remaining > 0
             && let Some(batch) = rows.try_next().await?
         {
-            return Ok(Some((counted.give(batch), (rows, counted))));
+            return Ok(Some((limiter.emit(batch), (rows, limiter))));
         }
-        counted.baseline.done();
+        limiter.baseline.done();
         Ok(None)
     })
     .boxed())
 }
 
-/// Rows on their way out of a scan: counted, and no more than are wanted.
-struct Counted {
-    scope: Arc<Scope>,
-    left: usize,
+/// Counts the output rows of a scan and enforces its limit.
+struct OutputLimiter {
+    query_ctx: Arc<QueryContext>,
+    remaining: usize,
     baseline: BaselineMetrics,
     scanned: Count,
 }
 
-impl Counted {
-    fn give(&mut self, batch: RecordBatch) -> RecordBatch {
-        self.scope.figures.scanned(batch.num_rows());
+impl OutputLimiter {
+    fn emit(&mut self, batch: RecordBatch) -> RecordBatch {
+        self.query_ctx.stats.add_rows_scanned(batch.num_rows());
         self.scanned.add(batch.num_rows());
-        let batch = match batch.num_rows() > self.left {
-            true => batch.slice(0, self.left),
+        let batch = match batch.num_rows() > self.remaining {
+            true => batch.slice(0, self.remaining),
             false => batch,
         };
-        self.left -= batch.num_rows();
+        self.remaining -= batch.num_rows();
         self.baseline.record_output(batch.num_rows());
         batch
     }
@@ -409,28 +421,28 @@ impl Counted {
 
 impl DisplayAs for ShardScanExec {
     fn fmt_as(&self, _t: DisplayFormatType, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let which = match self.parts.which {
-            Which::Every => "rows",
-            Which::Latest => "latest row of each series",
-            Which::AtLeastLatest => "latest row of each series if at hand",
+        let kind = match self.config.kind {
+            ScanKind::All => "rows",
+            ScanKind::Latest => "latest row of each series",
+            ScanKind::LatestIfCached => "latest row of each series if cached",
         };
-        let shards: Vec<String> = self.parts.shards.iter().map(ToString::to_string).collect();
+        let shards: Vec<String> = self.config.shards.iter().map(ToString::to_string).collect();
         let names: Vec<String> = self.schema().fields().iter().map(|c| c.name().clone()).collect();
-        write!(f, "ShardScanExec: table={}, {which}, shards=[{}] ({})", self.parts.name, shards.join(", "), self.place())?;
+        write!(f, "ShardScanExec: table={}, {kind}, shards=[{}] ({})", self.config.name, shards.join(", "), self.describe_placement())?;
         write!(f, ", columns=[{}]", names.join(", "))?;
-        let (start, last) = (*self.parts.request.times.start(), *self.parts.request.times.end());
+        let (start, last) = (*self.config.request.times.start(), *self.config.request.times.end());
         if (start, last) != (i64::MIN, i64::MAX) {
-            write!(f, ", time={}..={}", instant(start), instant(last))?;
+            write!(f, ", time={}..={}", format_time_bound(start), format_time_bound(last))?;
         }
-        for tag in &self.parts.request.tags {
-            write!(f, ", {}", tag_values(&self.parts.request.table, tag))?;
+        for tag in &self.config.request.tags {
+            write!(f, ", {}", format_tag_filter(&self.config.request.table, tag))?;
         }
-        match self.sweep().map(|(sweep, ..)| sweep) {
-            Some(Sweep::Newest) => write!(f, ", newest first")?,
-            Some(Sweep::Oldest) => write!(f, ", oldest first")?,
+        match self.time_ordered_params().map(|(direction, ..)| direction) {
+            Some(ScanDirection::Newest) => write!(f, ", newest first")?,
+            Some(ScanDirection::Oldest) => write!(f, ", oldest first")?,
             None => {}
         }
-        match self.parts.limit {
+        match self.config.limit {
             Some(limit) => write!(f, ", limit={limit}"),
             None => Ok(()),
         }
@@ -443,23 +455,27 @@ impl fmt::Debug for ShardScanExec {
     }
 }
 
-fn instant(at: i64) -> String {
-    match at {
+fn format_time_bound(timestamp: i64) -> String {
+    match timestamp {
         i64::MIN => "beginning".to_owned(),
         i64::MAX => "end".to_owned(),
-        _ => Timestamp(at).to_rfc3339(),
+        _ => Timestamp(timestamp).to_rfc3339(),
     }
 }
 
-/// `device_id in ('a', 'b', … 40 more)`.
-fn tag_values(table: &TableSchema, filter: &storage::TagFilter) -> String {
-    const SHOWN: usize = 3;
+/// Formats a tag filter as `device_id in ('a', 'b', … 40 more)`.
+fn format_tag_filter(table: &TableSchema, filter: &storage::TagFilter) -> String {
+    const MAX_DISPLAYED_VALUES: usize = 3;
     let name = table.column_by_id(filter.column).map_or("?", |c| &c.name);
-    let shown: Vec<String> =
-        filter.values.iter().take(SHOWN).map(|v| v.as_ref().map_or("null".to_owned(), |v| format!("'{}'", v.escape_default()))).collect();
-    let more = match filter.values.len().saturating_sub(SHOWN) {
+    let displayed: Vec<String> = filter
+        .values
+        .iter()
+        .take(MAX_DISPLAYED_VALUES)
+        .map(|v| v.as_ref().map_or("null".to_owned(), |v| format!("'{}'", v.escape_default())))
+        .collect();
+    let more = match filter.values.len().saturating_sub(MAX_DISPLAYED_VALUES) {
         0 => String::new(),
         n => format!(", … {n} more"),
     };
-    format!("{name} in ({}{more})", shown.join(", "))
+    format!("{name} in ({}{more})", displayed.join(", "))
 }

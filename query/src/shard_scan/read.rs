@@ -1,247 +1,280 @@
-//! One shard of this node, read.
+//! Scan of one local shard.
 //!
-//! The view of a shard is taken when the plan runs and is shared by all scans of the query ([`Scope`]). Storage's
-//! iterator blocks on the disk, so it is pulled on blocking threads, a few batches at a time, at most one pull ahead of
-//! the reader: a thread is never held while the reader is slow, and dropping the stream ends the work after the page
-//! in hand. A sweep does not read ahead: what its reader has may be all it wants.
+//! The shard's read view is acquired when the plan runs and is shared by all scans of the query
+//! ([`QueryContext`]). The storage iterator blocks on disk I/O, so it is pulled on blocking
+//! threads, a few batches at a time and at most one pull ahead of the consumer. No thread is held
+//! while the consumer is slow, and dropping the stream stops the work after the current page. A
+//! time-ordered scan does not read ahead, because its consumer may already have all the rows that
+//! it needs.
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use cluster::ReadPoint;
+use cluster::LinearizableRead;
 use datafusion::arrow::array::RecordBatch;
 use datafusion::common::{DataFusionError, Result};
 use datafusion::execution::memory_pool::{MemoryPool, MemoryReservation};
 use datafusion::physical_plan::metrics::Gauge;
 use futures::stream;
 use model::{Epoch, ShardId};
-use storage::scan::{Rows, Sweep};
-use storage::{ScanRequest, View};
+use storage::scan::{BatchIter, ScanDirection};
+use storage::{ReadView, ScanRequest};
 use tokio::task::JoinHandle;
 
-use super::Counted;
-use crate::engine::Shortcuts;
+use super::OutputLimiter;
+use crate::engine::Optimizations;
 use crate::error::Error;
 use crate::latest;
-use crate::memory::heap::Payer;
+use crate::memory::heap::MemoryAccount;
 use crate::memory::pool::resize_when_free;
-use crate::scope::{BATCH_ROWS, Scope};
-use crate::sweep::Wanted;
-use crate::table::Which;
+use crate::scope::{BATCH_ROWS, QueryContext};
+use crate::sweep::DynamicTimeFilter;
+use crate::table::ScanKind;
 
-/// Batches that one visit to a blocking thread reads; the first visit reads one, so that a short answer is quick.
+/// Number of batches read per pull on a blocking thread. The first pull reads only one, to keep
+/// short queries fast.
 const BATCHES_PER_PULL: usize = 4;
-/// Bytes after which it reads no more: all that is read ahead is counted, for each shard and each query.
-const PULLED_BYTES: usize = 4 << 20;
-/// After a batch of fewer rows there is most likely none: that is found out in the same visit.
-const SHORT_ROWS: usize = BATCH_ROWS / 2;
+/// A pull stops after this many bytes. Read-ahead is reserved in the memory pool, per shard and
+/// query.
+const MAX_PULL_BYTES: usize = 4 << 20;
+/// A batch with fewer rows is probably the last one, so the same pull checks for the end.
+const SHORT_BATCH_ROWS: usize = BATCH_ROWS / 2;
 
-/// One shard about to be read.
-pub(super) struct Read {
-    pub(super) scope: Arc<Scope>,
+/// The parameters of a local shard scan.
+pub(super) struct LocalScan {
+    pub(super) query_ctx: Arc<QueryContext>,
     pub(super) shard: ShardId,
-    /// Of its range, as the scan was planned.
+    /// Range version that the scan was planned with.
     pub(super) version: Option<Epoch>,
-    pub(super) which: Which,
-    /// Whether older rows may come first, whatever their series.
-    pub(super) by_time: bool,
+    pub(super) kind: ScanKind,
+    /// Whether days may be read one after the other instead of being merged by series.
+    pub(super) by_day: bool,
     pub(super) request: ScanRequest,
-    /// From which end of time, where the time stands among the columns, which times are still wanted.
-    pub(super) sweep: Option<(Sweep, usize, Wanted)>,
-    pub(super) counted: Counted,
+    /// Direction, time column index and dynamic filter of a time-ordered scan.
+    pub(super) time_order: Option<(ScanDirection, usize, DynamicTimeFilter)>,
+    pub(super) limiter: OutputLimiter,
     pub(super) lag: Gauge,
-    /// What storage holds for it, and what is read ahead.
+    /// Reservation for the storage iterator and the read-ahead.
     pub(super) memory: MemoryReservation,
     pub(super) pool: Arc<dyn MemoryPool>,
 }
 
-impl Read {
-    /// Takes the view and gives the stream of its rows.
-    pub(super) async fn begin(self) -> Result<impl stream::Stream<Item = Result<RecordBatch>>> {
-        let point = self.scope.read_point(self.shard, self.version).await.map_err(|e| self.scope.fail(e))?;
-        self.lag.set(self.scope.lag_ms().unwrap_or(0) as usize);
+impl LocalScan {
+    /// Acquires the read view and returns the stream of batches.
+    pub(super) async fn start(self) -> Result<impl stream::Stream<Item = Result<RecordBatch>>> {
+        let shard_read = self.query_ctx.shard_read(self.shard, self.version).await.map_err(|e| self.query_ctx.wrap_error(e))?;
+        self.lag.set(self.query_ctx.lag_ms().unwrap_or(0) as usize);
         let stopped = Arc::new(AtomicBool::new(false));
-        let held = point.as_ref().map_or(0, |point| self.bytes(&point.view));
-        self.hold(held).await?;
-        let pull = point.as_ref().map(|point| {
-            let view = point.view.clone();
-            let (which, by_time, shortcuts, stopped) = (self.which, self.by_time, self.scope.shortcuts, stopped.clone());
-            let request = ScanRequest { stopped: stopped.clone(), ..self.request.clone() };
-            let (sweep, short) = (self.sweep.clone(), self.short_rows());
+        let iterator_bytes = shard_read.as_ref().map_or(0, |shard_read| self.estimate_memory(&shard_read.view));
+        self.reserve(iterator_bytes).await?;
+        let pending_pull = shard_read.as_ref().map(|shard_read| {
+            let view = shard_read.view.clone();
+            let (kind, by_day, optimizations, stopped) = (self.kind, self.by_day, self.query_ctx.optimizations, stopped.clone());
+            let request = ScanRequest { cancelled: stopped.clone(), ..self.request.clone() };
+            let (time_order, short_batch_rows) = (self.time_order.clone(), self.short_batch_threshold());
             on_blocking_thread(move || {
-                let opened = match sweep {
-                    None => open(&view, which, by_time, shortcuts, &request),
-                    Some((sweep, time, wanted)) => spans(view, request, sweep, time, wanted),
+                let opened = match time_order {
+                    None => open_scan(&view, kind, by_day, optimizations, &request),
+                    Some((direction, time, time_filter)) => scan_time_ranges(view, request, direction, time, time_filter),
                 };
                 match opened {
-                    Ok(rows) => pull(rows, 1, short, &stopped),
-                    Err(e) => Pulled { batches: VecDeque::new(), rest: Rest::Failed(e) },
+                    Ok(rows) => pull_batches(rows, 1, short_batch_rows, &stopped),
+                    Err(e) => PullResult { batches: VecDeque::new(), status: PullStatus::Failed(e) },
                 }
             })
         });
-        let reading = Reading { read: self, unconfirmed: point, held, ready: VecDeque::new(), pull, paused: None, stopped };
-        Ok(stream::try_unfold(reading, |mut reading| async move {
-            let batch = reading.next().await?;
-            Ok(batch.map(|batch| (batch, reading)))
+        let state = LocalScanState {
+            scan: self,
+            unconfirmed: shard_read,
+            iterator_bytes,
+            ready: VecDeque::new(),
+            pending_pull,
+            paused: None,
+            stopped,
+        };
+        Ok(stream::try_unfold(state, |mut state| async move {
+            let batch = state.next().await?;
+            Ok(batch.map(|batch| (batch, state)))
         }))
     }
 
-    /// Has so many bytes counted for it, once they are free.
-    async fn hold(&self, bytes: usize) -> Result<()> {
-        resize_when_free(&*self.pool, &self.memory, bytes, self.scope.stop.left()).await.map_err(|e| self.scope.fail(e.into()))
+    /// Resizes the reservation to `bytes`, waiting for memory if necessary.
+    async fn reserve(&self, bytes: usize) -> Result<()> {
+        resize_when_free(&*self.pool, &self.memory, bytes, self.query_ctx.cancellation.time_remaining())
+            .await
+            .map_err(|e| self.query_ctx.wrap_error(e.into()))
     }
 
-    /// Of how few rows a batch must be for another to be read with it: not where it may be all that is wanted.
-    fn short_rows(&self) -> usize {
-        match self.sweep {
-            None => SHORT_ROWS.min(self.request.batch_rows / 2).min(self.counted.left),
+    /// Returns the row count below which a batch triggers one more read in the same pull. A batch
+    /// that may already satisfy the consumer does not.
+    fn short_batch_threshold(&self) -> usize {
+        match self.time_order {
+            None => SHORT_BATCH_ROWS.min(self.request.batch_rows / 2).min(self.limiter.remaining),
             Some(_) => 0,
         }
     }
 
-    /// What storage is going to hold; of a sweep for the span that takes most.
-    fn bytes(&self, view: &View) -> usize {
-        match (self.which, &self.sweep) {
-            (Which::Every, None) => view.scan_bytes(&self.request),
-            (Which::Latest | Which::AtLeastLatest, None) => view.latest_bytes(&self.request),
-            (_, Some((sweep, ..))) => {
-                let spans = view.spans(&self.request, *sweep).unwrap_or_default();
-                let of = |times: RangeInclusive<i64>| view.scan_bytes(&ScanRequest { times, ..self.request.clone() });
-                spans.into_iter().map(of).max().unwrap_or(0)
+    /// Estimates the memory of the storage iterator. For a time-ordered scan, this is the maximum
+    /// over its time ranges.
+    fn estimate_memory(&self, view: &ReadView) -> usize {
+        match (self.kind, &self.time_order) {
+            (ScanKind::All, None) => view.estimate_scan_bytes(&self.request),
+            (ScanKind::Latest | ScanKind::LatestIfCached, None) => view.estimate_latest_bytes(&self.request),
+            (_, Some((direction, ..))) => {
+                let ranges = view.time_ranges(&self.request, *direction).unwrap_or_default();
+                let range_bytes = |times: RangeInclusive<i64>| view.estimate_scan_bytes(&ScanRequest { times, ..self.request.clone() });
+                ranges.into_iter().map(range_bytes).max().unwrap_or(0)
             }
         }
     }
 }
 
-fn open(view: &View, which: Which, by_time: bool, shortcuts: Shortcuts, request: &ScanRequest) -> storage::Result<Rows> {
-    let every = || if by_time { view.scan_by_time(request) } else { view.scan(request) };
-    match which {
-        Which::Every => every(),
-        Which::Latest => latest::rows(view, shortcuts, request),
-        Which::AtLeastLatest => latest::at_hand(view, request)?.map_or_else(every, Ok),
+fn open_scan(
+    view: &ReadView,
+    kind: ScanKind,
+    by_day: bool,
+    optimizations: Optimizations,
+    request: &ScanRequest,
+) -> storage::Result<BatchIter> {
+    let scan_all = || if by_day { view.scan_by_time(request) } else { view.scan(request) };
+    match kind {
+        ScanKind::All => scan_all(),
+        ScanKind::Latest => latest::latest_rows(view, optimizations, request),
+        ScanKind::LatestIfCached => latest::cached_rows(view, request)?.map_or_else(scan_all, Ok),
     }
 }
 
-/// The rows of one span after the other, without the spans that nobody wants by the time they are reached.
-fn spans(view: Arc<View>, request: ScanRequest, sweep: Sweep, time: usize, wanted: Wanted) -> storage::Result<Rows> {
-    let spans = view.spans(&request, sweep)?;
-    let scan = move |span: RangeInclusive<i64>| {
-        // A filter that cannot be looked at bounds nothing.
-        let wanted = wanted.times(time).unwrap_or(i64::MIN..=i64::MAX);
-        let times = *span.start().max(wanted.start())..=*span.end().min(wanted.end());
+/// Reads one time range after the other, skipping those that the dynamic filter excludes by the
+/// time they are reached.
+fn scan_time_ranges(
+    view: Arc<ReadView>,
+    request: ScanRequest,
+    direction: ScanDirection,
+    time: usize,
+    time_filter: DynamicTimeFilter,
+) -> storage::Result<BatchIter> {
+    let ranges = view.time_ranges(&request, direction)?;
+    let scan = move |range: RangeInclusive<i64>| {
+        // A filter that cannot be evaluated prunes nothing.
+        let bounds = time_filter.current_range(time).unwrap_or(i64::MIN..=i64::MAX);
+        let times = *range.start().max(bounds.start())..=*range.end().min(bounds.end());
         match times.is_empty() {
-            true => Ok(Box::new(std::iter::empty()) as Rows),
+            true => Ok(Box::new(std::iter::empty()) as BatchIter),
             false => view.scan_by_time(&ScanRequest { times, ..request.clone() }),
         }
     };
-    Ok(Box::new(spans.into_iter().flat_map(move |span| scan(span).unwrap_or_else(|e| Box::new(std::iter::once(Err(e)))))))
+    Ok(Box::new(ranges.into_iter().flat_map(move |range| scan(range).unwrap_or_else(|e| Box::new(std::iter::once(Err(e)))))))
 }
 
-/// Begins a visit, whose memory is the query's.
-fn on_blocking_thread(visit: impl FnOnce() -> Pulled + Send + 'static) -> JoinHandle<Pulled> {
-    let payer = Payer::current();
-    tokio::task::spawn_blocking(move || payer.pays(visit))
+/// Runs a pull on a blocking thread and charges its memory to the query.
+fn on_blocking_thread(work: impl FnOnce() -> PullResult + Send + 'static) -> JoinHandle<PullResult> {
+    let account = MemoryAccount::current();
+    tokio::task::spawn_blocking(move || account.charge(work))
 }
 
-/// What one visit to a blocking thread brought.
-struct Pulled {
+/// The result of one pull.
+struct PullResult {
     batches: VecDeque<RecordBatch>,
-    rest: Rest,
+    status: PullStatus,
 }
 
-enum Rest {
-    More(Rows),
+enum PullStatus {
+    More(BatchIter),
     End,
     Failed(storage::Error),
 }
 
-/// Reads up to `n` batches, and another after one of fewer rows than `short`; returns early once nobody wants them.
-fn pull(mut rows: Rows, n: usize, short: usize, stopped: &AtomicBool) -> Pulled {
+/// Reads up to `n` batches, plus one more if the last has fewer than `short_batch_rows` rows.
+/// Returns early once `stopped` is set.
+fn pull_batches(mut rows: BatchIter, n: usize, short_batch_rows: usize, stopped: &AtomicBool) -> PullResult {
     let mut batches: VecDeque<RecordBatch> = VecDeque::with_capacity(n + 1);
-    let goes_on = |batches: &VecDeque<RecordBatch>| {
-        let is_little = batches.iter().map(RecordBatch::get_array_memory_size).sum::<usize>() < PULLED_BYTES;
-        (batches.len() < n && is_little) || (batches.len() == n && batches.back().is_some_and(|batch| batch.num_rows() < short))
+    let should_continue = |batches: &VecDeque<RecordBatch>| {
+        let is_below_limit = batches.iter().map(RecordBatch::get_array_memory_size).sum::<usize>() < MAX_PULL_BYTES;
+        (batches.len() < n && is_below_limit)
+            || (batches.len() == n && batches.back().is_some_and(|batch| batch.num_rows() < short_batch_rows))
     };
-    while goes_on(&batches) && !stopped.load(Ordering::Relaxed) {
+    while should_continue(&batches) && !stopped.load(Ordering::Relaxed) {
         match rows.next() {
             Some(Ok(batch)) => batches.push_back(batch),
-            Some(Err(e)) => return Pulled { batches, rest: Rest::Failed(e) },
-            None => return Pulled { batches, rest: Rest::End },
+            Some(Err(e)) => return PullResult { batches, status: PullStatus::Failed(e) },
+            None => return PullResult { batches, status: PullStatus::End },
         }
     }
-    Pulled { batches, rest: Rest::More(rows) }
+    PullResult { batches, status: PullStatus::More(rows) }
 }
 
-/// One shard being read. Dropping it tells the blocking thread to stop.
-struct Reading {
-    read: Read,
-    /// What is read, until it is known that this may be told.
-    unconfirmed: Option<ReadPoint>,
-    /// Bytes that storage holds.
-    held: usize,
+/// A local shard scan in progress. Dropping it signals the blocking thread to stop.
+struct LocalScanState {
+    scan: LocalScan,
+    /// The read view, until it is confirmed. No rows may be returned before that.
+    unconfirmed: Option<LinearizableRead>,
+    /// Bytes reserved for the storage iterator.
+    iterator_bytes: usize,
     ready: VecDeque<RecordBatch>,
-    pull: Option<JoinHandle<Pulled>>,
-    /// What is left of a sweep, while the steps above look at what they got: it may be all they want.
-    paused: Option<Rows>,
+    pending_pull: Option<JoinHandle<PullResult>>,
+    /// The iterator of a time-ordered scan, paused until the consumer requests more rows.
+    paused: Option<BatchIter>,
     stopped: Arc<AtomicBool>,
 }
 
-impl Reading {
+impl LocalScanState {
     async fn next(&mut self) -> Result<Option<RecordBatch>> {
-        while self.read.counted.left > 0 {
+        while self.scan.limiter.remaining > 0 {
             if let Some(batch) = self.ready.pop_front() {
-                // Where the steps above are slower than the disk the next batch is always there, and nobody would wait and be ended.
-                self.read.scope.stop.check().map_err(|e| self.read.scope.fail(e))?;
-                return Ok(Some(self.read.counted.give(batch)));
+                // If the consumer is slower than the disk, a batch is always ready and the task
+                // never yields, so check for cancellation here.
+                self.scan.query_ctx.cancellation.check().map_err(|e| self.scan.query_ctx.wrap_error(e))?;
+                return Ok(Some(self.scan.limiter.emit(batch)));
             }
             if let Some(rows) = self.paused.take() {
-                self.pull(rows, 1);
+                self.start_pull(rows, 1);
             }
-            let Some(pulling) = self.pull.take() else { break };
-            let pulled = pulling.await.map_err(|e| DataFusionError::ExecutionJoin(Box::new(e)))?;
-            let ready: usize = pulled.batches.iter().map(RecordBatch::get_array_memory_size).sum();
-            let counted = match pulled.rest {
-                Rest::Failed(_) => Ok(()),
-                // While it waits it holds them, and they are not counted.
-                _ if ready <= 2 * PULLED_BYTES => self.read.hold(self.held + ready).await,
-                _ => self.read.memory.try_resize(self.held + ready).map_err(|e| self.read.scope.fail(e.into())),
+            let Some(handle) = self.pending_pull.take() else { break };
+            let pulled = handle.await.map_err(|e| DataFusionError::ExecutionJoin(Box::new(e)))?;
+            let ready_bytes: usize = pulled.batches.iter().map(RecordBatch::get_array_memory_size).sum();
+            let reserved = match pulled.status {
+                PullStatus::Failed(_) => Ok(()),
+                // Only wait for small pulls: while waiting, the batches are in memory but not
+                // reserved.
+                _ if ready_bytes <= 2 * MAX_PULL_BYTES => self.scan.reserve(self.iterator_bytes + ready_bytes).await,
+                _ => self.scan.memory.try_resize(self.iterator_bytes + ready_bytes).map_err(|e| self.scan.query_ctx.wrap_error(e.into())),
             };
-            let failed = match pulled.rest {
-                _ if counted.is_err() => counted.err(),
-                Rest::End => None,
-                Rest::Failed(e) => Some(self.read.scope.fail(Error::of_rows(self.read.shard, e))),
-                Rest::More(rows) => {
-                    match self.read.sweep {
+            let failure = match pulled.status {
+                _ if reserved.is_err() => reserved.err(),
+                PullStatus::End => None,
+                PullStatus::Failed(e) => Some(self.scan.query_ctx.wrap_error(Error::from_scan_error(self.scan.shard, e))),
+                PullStatus::More(rows) => {
+                    match self.scan.time_order {
                         Some(_) => self.paused = Some(rows),
-                        None => self.pull(rows, BATCHES_PER_PULL),
+                        None => self.start_pull(rows, BATCHES_PER_PULL),
                     }
                     None
                 }
             };
-            if let Some(point) = self.unconfirmed.take()
-                && !self.read.scope.confirm(self.read.shard, &point).await.map_err(|e| self.read.scope.fail(e))?
+            if let Some(shard_read) = self.unconfirmed.take()
+                && !self.scan.query_ctx.confirm(self.scan.shard, &shard_read).await.map_err(|e| self.scan.query_ctx.wrap_error(e))?
             {
                 break;
             }
             self.ready = pulled.batches;
-            if let Some(e) = failed {
+            if let Some(e) = failure {
                 return Err(e);
             }
         }
-        self.read.memory.free();
-        self.read.counted.baseline.done();
+        self.scan.memory.free();
+        self.scan.limiter.baseline.done();
         Ok(None)
     }
 
-    fn pull(&mut self, rows: Rows, n: usize) {
-        let (stopped, short) = (self.stopped.clone(), self.read.short_rows());
-        self.pull = Some(on_blocking_thread(move || pull(rows, n, short, &stopped)));
+    fn start_pull(&mut self, rows: BatchIter, n: usize) {
+        let (stopped, short_batch_rows) = (self.stopped.clone(), self.scan.short_batch_threshold());
+        self.pending_pull = Some(on_blocking_thread(move || pull_batches(rows, n, short_batch_rows, &stopped)));
     }
 }
 
-impl Drop for Reading {
+impl Drop for LocalScanState {
     fn drop(&mut self) {
         self.stopped.store(true, Ordering::Relaxed);
     }

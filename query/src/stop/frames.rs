@@ -1,7 +1,9 @@
-//! Aggregates over window frames that can be stopped.
+//! Cancellable aggregates over window frames.
 //!
-//! A window step computes all rows that it can in one go, each from its frame: `median(x) OVER (ORDER BY time)` takes the square of their number. So
-//! its aggregates ask before each value whether the query may go on, and let the other tasks of their thread go on meanwhile.
+//! A window operator computes as many rows as it can without yielding, each from its own frame, so
+//! `median(x) OVER (ORDER BY time)` takes quadratic time. Its aggregates therefore check for
+//! cancellation before each value, and periodically hand the thread's other tasks to another
+//! thread.
 
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
@@ -17,55 +19,59 @@ use datafusion::logical_expr::{
     Accumulator, AggregateUDF, AggregateUDFImpl, Expr, LogicalPlan, ReversedUDAF, SetMonotonicity, Signature, WindowFunctionDefinition,
 };
 
-use super::{Stop, hand_on};
+use super::{QueryCancellation, hand_off_other_tasks};
 use crate::corrections::windows::moving;
 use crate::error::Error;
 
-/// The plan, once it is optimised, with such aggregates in all its windows. These are never sent to another node.
-pub(crate) fn stoppable_frames(plan: LogicalPlan, stop: &Arc<Stop>) -> Result<LogicalPlan> {
-    let checked = |mut part: Expr, given: &DFSchema| {
-        if let Expr::WindowFunction(window) = &mut part
+/// Wraps every window aggregate of an optimized plan in a [`CancellableAggregate`]. Window
+/// functions are never sent to another node.
+pub(crate) fn with_cancellable_window_aggregates(plan: LogicalPlan, cancellation: &Arc<QueryCancellation>) -> Result<LogicalPlan> {
+    let wrap = |mut subexpr: Expr, input_schema: &DFSchema| {
+        if let Expr::WindowFunction(window) = &mut subexpr
             && let WindowFunctionDefinition::AggregateUDF(function) = &mut window.fun
         {
-            let is_no_text = |column| given.field_from_column(column).is_ok_and(|field| !field.data_type().is_string());
-            let filters_by_texts = window.params.filter.as_ref().is_some_and(|filter| !filter.column_refs().into_iter().all(is_no_text));
-            *function = CheckedAggregate::of(function.clone(), stop, filters_by_texts);
-            return Ok(Transformed::yes(part));
+            let is_non_string = |column| input_schema.field_from_column(column).is_ok_and(|field| !field.data_type().is_string());
+            let filters_by_strings =
+                window.params.filter.as_ref().is_some_and(|filter| !filter.column_refs().into_iter().all(is_non_string));
+            *function = CancellableAggregate::new_udf(function.clone(), cancellation, filters_by_strings);
+            return Ok(Transformed::yes(subexpr));
         }
-        Ok(Transformed::no(part))
+        Ok(Transformed::no(subexpr))
     };
-    let plan = plan.transform_up(|step| {
-        let LogicalPlan::Window(window) = &step else { return Ok(Transformed::no(step)) };
-        let given = window.input.schema().clone();
-        step.map_expressions(|expression| expression.transform_up(|part| checked(part, &given)))
+    let plan = plan.transform_up(|node| {
+        let LogicalPlan::Window(window) = &node else { return Ok(Transformed::no(node)) };
+        let input_schema = window.input.schema().clone();
+        node.map_expressions(|expression| expression.transform_up(|subexpr| wrap(subexpr, &input_schema)))
     })?;
     Ok(plan.data)
 }
 
-/// Whether a window's aggregate may have a FILTER that reads texts. DataFusion's step does not tell.
-pub(crate) fn may_filter_by_texts(function: &AggregateUDF) -> bool {
-    function.inner().downcast_ref::<CheckedAggregate>().is_none_or(|checked| checked.filters_by_texts)
+/// Returns whether a window aggregate may have a `FILTER` that reads string columns. DataFusion's
+/// operator does not expose that.
+pub(crate) fn may_filter_by_strings(function: &AggregateUDF) -> bool {
+    function.inner().downcast_ref::<CancellableAggregate>().is_none_or(|aggregate| aggregate.filters_by_strings)
 }
 
-/// To whoever plans a window it is the function itself.
+/// Wraps an aggregate function with cancellation checks. To the planner it looks like the function
+/// itself.
 #[derive(Debug)]
-struct CheckedAggregate {
+struct CancellableAggregate {
     function: Arc<AggregateUDF>,
-    stop: Arc<Stop>,
-    filters_by_texts: bool,
+    cancellation: Arc<QueryCancellation>,
+    filters_by_strings: bool,
 }
 
-impl CheckedAggregate {
-    fn of(function: Arc<AggregateUDF>, stop: &Arc<Stop>, filters_by_texts: bool) -> Arc<AggregateUDF> {
-        Arc::new(AggregateUDF::new_from_impl(CheckedAggregate { function, stop: stop.clone(), filters_by_texts }))
+impl CancellableAggregate {
+    fn new_udf(function: Arc<AggregateUDF>, cancellation: &Arc<QueryCancellation>, filters_by_strings: bool) -> Arc<AggregateUDF> {
+        Arc::new(AggregateUDF::new_from_impl(CancellableAggregate { function, cancellation: cancellation.clone(), filters_by_strings }))
     }
 
-    fn checked(&self, inner: Box<dyn Accumulator>) -> Box<dyn Accumulator> {
-        Box::new(CheckedAccumulator { inner, stop: self.stop.clone() })
+    fn wrap_accumulator(&self, inner: Box<dyn Accumulator>) -> Box<dyn Accumulator> {
+        Box::new(CancellableAccumulator { inner, cancellation: self.cancellation.clone() })
     }
 }
 
-impl AggregateUDFImpl for CheckedAggregate {
+impl AggregateUDFImpl for CancellableAggregate {
     fn name(&self) -> &str {
         self.function.name()
     }
@@ -82,16 +88,16 @@ impl AggregateUDFImpl for CheckedAggregate {
         self.function.signature()
     }
 
-    fn coerce_types(&self, given: &[DataType]) -> Result<Vec<DataType>> {
-        self.function.inner().coerce_types(given)
+    fn coerce_types(&self, arg_types: &[DataType]) -> Result<Vec<DataType>> {
+        self.function.inner().coerce_types(arg_types)
     }
 
-    fn return_type(&self, given: &[DataType]) -> Result<DataType> {
-        self.function.inner().return_type(given)
+    fn return_type(&self, arg_types: &[DataType]) -> Result<DataType> {
+        self.function.inner().return_type(arg_types)
     }
 
-    fn return_field(&self, given: &[FieldRef]) -> Result<FieldRef> {
-        self.function.inner().return_field(given)
+    fn return_field(&self, arg_fields: &[FieldRef]) -> Result<FieldRef> {
+        self.function.inner().return_field(arg_fields)
     }
 
     fn is_nullable(&self) -> bool {
@@ -99,12 +105,12 @@ impl AggregateUDFImpl for CheckedAggregate {
     }
 
     fn accumulator(&self, args: AccumulatorArgs<'_>) -> Result<Box<dyn Accumulator>> {
-        Ok(self.checked(self.function.inner().accumulator(args)?))
+        Ok(self.wrap_accumulator(self.function.inner().accumulator(args)?))
     }
 
     fn create_sliding_accumulator(&self, args: AccumulatorArgs<'_>) -> Result<Box<dyn Accumulator>> {
-        Ok(self.checked(match moving::accumulator(self.name(), &args) {
-            Some(ours) => ours,
+        Ok(self.wrap_accumulator(match moving::sliding_accumulator(self.name(), &args) {
+            Some(custom) => custom,
             None => self.function.inner().create_sliding_accumulator(args)?,
         }))
     }
@@ -113,46 +119,48 @@ impl AggregateUDFImpl for CheckedAggregate {
         self.function.inner().order_sensitivity()
     }
 
-    /// To save a sort DataFusion would compute the window from its other end, and with it turn the list of `array_agg` round.
+    /// Disables reversal. To save a sort, DataFusion would compute the window backwards, which
+    /// reverses the list of `array_agg`.
     fn reverse_expr(&self) -> ReversedUDAF {
         ReversedUDAF::NotSupported
     }
 
-    fn default_value(&self, kind: &DataType) -> Result<ScalarValue> {
-        self.function.inner().default_value(kind)
+    fn default_value(&self, data_type: &DataType) -> Result<ScalarValue> {
+        self.function.inner().default_value(data_type)
     }
 
-    /// Of one that only grows DataFusion would take the values to be sorted, whatever partitions, frames and NULL there are, and leave out an
-    /// ORDER BY (datafusion-physical-plan 55.2, `window_equivalence_properties`).
+    /// Disables monotonicity. DataFusion would assume that the output is sorted, regardless of
+    /// partitions, frames and NULLs, and drop an `ORDER BY` (datafusion-physical-plan 55.2,
+    /// `window_equivalence_properties`).
     fn set_monotonicity(&self, _kind: &DataType) -> SetMonotonicity {
         SetMonotonicity::NotMonotonic
     }
 }
 
-impl PartialEq for CheckedAggregate {
-    fn eq(&self, other: &CheckedAggregate) -> bool {
-        self.function == other.function && self.filters_by_texts == other.filters_by_texts
+impl PartialEq for CancellableAggregate {
+    fn eq(&self, other: &CancellableAggregate) -> bool {
+        self.function == other.function && self.filters_by_strings == other.filters_by_strings
     }
 }
 
-impl Eq for CheckedAggregate {}
+impl Eq for CancellableAggregate {}
 
-impl Hash for CheckedAggregate {
+impl Hash for CancellableAggregate {
     fn hash<H: Hasher>(&self, state: &mut H) {
         self.function.hash(state);
     }
 }
 
 #[derive(Debug)]
-struct CheckedAccumulator {
+struct CancellableAccumulator {
     inner: Box<dyn Accumulator>,
-    stop: Arc<Stop>,
+    cancellation: Arc<QueryCancellation>,
 }
 
-impl Accumulator for CheckedAccumulator {
+impl Accumulator for CancellableAccumulator {
     fn evaluate(&mut self) -> Result<ScalarValue> {
-        self.stop.check().map_err(Error::inside)?;
-        hand_on();
+        self.cancellation.check().map_err(Error::into_datafusion)?;
+        hand_off_other_tasks();
         self.inner.evaluate()
     }
 

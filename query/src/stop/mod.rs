@@ -1,13 +1,15 @@
-//! When a query must end, and that it does: even a step that computes without ever yielding.
+//! Query deadlines and cancellation, including for operators that compute without yielding.
 //!
-//! DataFusion's steps yield between batches, and a query that yields is ended by whoever polls it. Two kinds of step do
-//! not: one that makes many batches from one (a join) feeding one that keeps them all (an aggregate), and a join whose
-//! filter lets nothing through. [`stoppable`] has joins take part in cooperative scheduling, and puts a [`Checked`]
-//! around their filters, which asks before every evaluation. A filter that keeps its thread for long hands the other
-//! tasks of that thread to another one, so that queries beside it go on. [`stoppable_frames`] does the same for aggregates over windows.
-//! [`stoppable_values`] for other window functions. [`planning`] asks before each rule.
+//! DataFusion's operators yield between batches, where a query can be dropped. Two cases do not
+//! yield: an operator that produces many batches from one (a join) feeding one that consumes them
+//! all (an aggregate), and a join whose filter rejects every row. [`make_cancellable`] makes joins
+//! take part in cooperative scheduling and wraps their filters in a [`CancellableFilter`], which
+//! checks before every evaluation. A filter that occupies its thread for long hands the thread's
+//! other tasks to another thread, so that concurrent queries make progress.
 //!
-//! Not stopped before it is done: one call of one function on one batch.
+//! `window_aggregates` does the same for aggregates over windows, `functions::cancellable_window`
+//! for other window functions, and `planner_rules` checks before each optimizer rule. A single
+//! function call on a single batch cannot be interrupted.
 
 mod frames;
 pub(crate) mod planning;
@@ -37,160 +39,165 @@ use datafusion::physical_plan::joins::{
 use datafusion_proto::protobuf::PhysicalExprNode;
 
 use crate::error::Error;
-use crate::memory::heap::{self, Payer};
+use crate::memory::heap::{self, MemoryAccount};
 
-pub(crate) use self::frames::{may_filter_by_texts, stoppable_frames};
-pub(crate) use self::values::stoppable_values;
+pub(crate) use self::frames::{may_filter_by_strings, with_cancellable_window_aggregates};
+pub(crate) use self::values::cancellable_evaluator;
 
-/// How long a filter may keep a thread before the thread's other tasks go elsewhere.
-const THREAD_HELD: Duration = Duration::from_millis(10);
+/// Time that a filter may occupy a thread before the thread's other tasks are handed off.
+const HAND_OFF_INTERVAL: Duration = Duration::from_millis(10);
 
 const RUNNING: u8 = 0;
 const KILLED: u8 = 1;
-const UNWANTED: u8 = 2;
+const ABANDONED: u8 = 2;
 
-/// Until when a query may run; asked from any thread.
+/// The deadline and cancellation state of a query. Any thread can check it.
 #[derive(Debug)]
-pub(crate) struct Stop {
+pub(crate) struct QueryCancellation {
     id: u64,
     state: AtomicU8,
-    at: Instant,
-    after: Duration,
+    deadline: Instant,
+    timeout: Duration,
 }
 
-impl Stop {
-    /// The end of query `id`, which begins now.
-    pub(crate) fn after(id: u64, after: Duration) -> Arc<Stop> {
-        Arc::new(Stop { id, state: AtomicU8::new(RUNNING), at: Instant::now() + after, after })
+impl QueryCancellation {
+    /// Creates the state for query `id`, with a deadline of `timeout` from now.
+    pub(crate) fn timeout(id: u64, timeout: Duration) -> Arc<QueryCancellation> {
+        Arc::new(QueryCancellation { id, state: AtomicU8::new(RUNNING), deadline: Instant::now() + timeout, timeout })
     }
 
-    /// When its deadline passes.
+    /// Returns the deadline.
     pub(crate) fn deadline(&self) -> Instant {
-        self.at
+        self.deadline
     }
 
-    /// How long it may still run.
-    pub(crate) fn left(&self) -> Duration {
-        self.at.saturating_duration_since(Instant::now())
+    /// Returns the time until the deadline.
+    pub(crate) fn time_remaining(&self) -> Duration {
+        self.deadline.saturating_duration_since(Instant::now())
     }
 
-    /// The error of a query that is past its deadline.
-    pub(crate) fn overdue(&self) -> Error {
-        Error::Deadline { after: self.after }
+    /// Returns the error for a query that has passed its deadline.
+    pub(crate) fn deadline_error(&self) -> Error {
+        Error::DeadlineExceeded { timeout: self.timeout }
     }
 
-    /// The error of a query that was killed.
-    pub(crate) fn killed(&self) -> Error {
+    /// Returns the error for a query that was killed.
+    pub(crate) fn killed_error(&self) -> Error {
         Error::Killed { id: self.id }
     }
 
-    /// Somebody killed it.
+    /// Marks the query as killed.
     pub(crate) fn kill(&self) {
         self.state.store(KILLED, Ordering::Relaxed);
     }
 
-    /// Nobody waits for it any more.
+    /// Marks the query as abandoned by its client.
     pub(crate) fn abandon(&self) {
-        let _ = self.state.compare_exchange(RUNNING, UNWANTED, Ordering::Relaxed, Ordering::Relaxed); // A kill stays a kill.
+        let _ = self.state.compare_exchange(RUNNING, ABANDONED, Ordering::Relaxed, Ordering::Relaxed); // Do not overwrite a kill.
     }
 
-    /// Whether it may go on: it is wanted, has time left, and does not [hold too much](heap).
+    /// Fails if the query was killed or abandoned, has passed its deadline, or exceeds the memory
+    /// limit.
     pub(crate) fn check(&self) -> std::result::Result<(), Error> {
         match self.state.load(Ordering::Relaxed) {
-            KILLED => Err(self.killed()),
-            UNWANTED => Err(Error::Abandoned),
-            _ if Instant::now() >= self.at => Err(self.overdue()),
-            _ => heap::check().map_err(|message| Error::OverMemory { message }),
+            KILLED => Err(self.killed_error()),
+            ABANDONED => Err(Error::Abandoned),
+            _ if Instant::now() >= self.deadline => Err(self.deadline_error()),
+            _ => heap::check().map_err(|message| Error::MemoryLimitExceeded { message }),
         }
     }
 }
 
-/// Whether the query that this thread works for may go on: for functions and rules, which are told of none.
+/// Checks the query that the current thread works for. For functions and rules, which have no query
+/// context.
 pub(crate) fn check_current() -> Result<()> {
-    Payer::current().stop().map_or(Ok(()), Stop::check).map_err(|e| match e {
-        // As what it is also where another node hears of it.
-        Error::OverMemory { message } => DataFusionError::ResourcesExhausted(message),
-        other => other.inside(),
+    MemoryAccount::current().cancellation().map_or(Ok(()), QueryCancellation::check).map_err(|e| match e {
+        // This variant keeps its classification when it is sent to another node.
+        Error::MemoryLimitExceeded { message } => DataFusionError::ResourcesExhausted(message),
+        other => other.into_datafusion(),
     })
 }
 
-/// The plan with steps that can be stopped.
-pub(crate) fn stoppable(plan: Arc<dyn ExecutionPlan>, stop: &Arc<Stop>) -> Result<Arc<dyn ExecutionPlan>> {
-    let plan = checked(plan, stop)?.transform_up(|step| {
-        let joins = step.is::<NestedLoopJoinExec>()
-            || step.is::<HashJoinExec>()
-            || step.is::<SortMergeJoinExec>()
-            || step.is::<CrossJoinExec>()
-            || step.is::<PiecewiseMergeJoinExec>();
-        Ok(match joins {
-            true => Transformed::yes(Arc::new(CooperativeExec::new(step)) as Arc<dyn ExecutionPlan>),
-            false => Transformed::no(step),
+/// Makes the joins of `plan` cancellable.
+pub(crate) fn make_cancellable(plan: Arc<dyn ExecutionPlan>, cancellation: &Arc<QueryCancellation>) -> Result<Arc<dyn ExecutionPlan>> {
+    let plan = with_cancellable_join_filters(plan, cancellation)?.transform_up(|operator| {
+        let is_join = operator.is::<NestedLoopJoinExec>()
+            || operator.is::<HashJoinExec>()
+            || operator.is::<SortMergeJoinExec>()
+            || operator.is::<CrossJoinExec>()
+            || operator.is::<PiecewiseMergeJoinExec>();
+        Ok(match is_join {
+            true => Transformed::yes(Arc::new(CooperativeExec::new(operator)) as Arc<dyn ExecutionPlan>),
+            false => Transformed::no(operator),
         })
     })?;
     Ok(plan.data)
 }
 
-/// The same steps, with filters of joins that ask whether the query may go on. They lose that on their way to another
-/// node, which gives it to them anew.
-pub(crate) fn checked(plan: Arc<dyn ExecutionPlan>, stop: &Arc<Stop>) -> Result<Arc<dyn ExecutionPlan>> {
-    let checked = |filter: &JoinFilter| {
-        let expression = Arc::new(Checked { inner: filter.expression().clone(), stop: stop.clone() });
+/// Adds cancellation checks to the join filters of `plan`. Serialization drops them, so a remote
+/// node adds them again.
+pub(crate) fn with_cancellable_join_filters(
+    plan: Arc<dyn ExecutionPlan>,
+    cancellation: &Arc<QueryCancellation>,
+) -> Result<Arc<dyn ExecutionPlan>> {
+    let wrap = |filter: &JoinFilter| {
+        let expression = Arc::new(CancellableFilter { inner: filter.expression().clone(), cancellation: cancellation.clone() });
         JoinFilter::new(expression, filter.column_indices().to_vec(), filter.schema().clone())
     };
-    let plan = plan.transform_up(|step| {
-        let join: Arc<dyn ExecutionPlan> = if let Some(join) = step.downcast_ref::<NestedLoopJoinExec>() {
-            let Some(filter) = join.filter() else { return Ok(Transformed::no(step)) };
-            Arc::new(NestedLoopJoinExecBuilder::from(join).with_filter(Some(checked(filter))).build()?)
-        } else if let Some(join) = step.downcast_ref::<HashJoinExec>() {
-            // One that only asks whether a row has a match goes through all pairs without a row to show for it.
-            let gives_pairs = matches!(join.join_type(), JoinType::Inner | JoinType::Left | JoinType::Right | JoinType::Full);
+    let plan = plan.transform_up(|operator| {
+        let join: Arc<dyn ExecutionPlan> = if let Some(join) = operator.downcast_ref::<NestedLoopJoinExec>() {
+            let Some(filter) = join.filter() else { return Ok(Transformed::no(operator)) };
+            Arc::new(NestedLoopJoinExecBuilder::from(join).with_filter(Some(wrap(filter))).build()?)
+        } else if let Some(join) = operator.downcast_ref::<HashJoinExec>() {
+            // A join that only tests for a match can go through all pairs without producing a row.
+            let emits_pairs = matches!(join.join_type(), JoinType::Inner | JoinType::Left | JoinType::Right | JoinType::Full);
             let filter = match join.filter() {
-                Some(filter) => checked(filter),
-                None if gives_pairs => return Ok(Transformed::no(step)),
-                None => checked(&JoinFilter::new(lit(true), Vec::new(), Arc::new(Schema::empty()))),
+                Some(filter) => wrap(filter),
+                None if emits_pairs => return Ok(Transformed::no(operator)),
+                None => wrap(&JoinFilter::new(lit(true), Vec::new(), Arc::new(Schema::empty()))),
             };
             join.builder().with_filter(Some(filter)).build_exec()?
-        } else if let Some(join) = step.downcast_ref::<SortMergeJoinExec>() {
-            let Some(filter) = join.filter() else { return Ok(Transformed::no(step)) };
+        } else if let Some(join) = operator.downcast_ref::<SortMergeJoinExec>() {
+            let Some(filter) = join.filter() else { return Ok(Transformed::no(operator)) };
             Arc::new(SortMergeJoinExec::try_new(
                 join.left().clone(),
                 join.right().clone(),
                 join.on().to_vec(),
-                Some(checked(filter)),
+                Some(wrap(filter)),
                 join.join_type(),
                 join.sort_options().to_vec(),
                 join.null_equality(),
             )?)
         } else {
-            return Ok(Transformed::no(step));
+            return Ok(Transformed::no(operator));
         };
         Ok(Transformed::yes(join))
     })?;
     Ok(plan.data)
 }
 
-/// A filter that asks whether the query may go on before it looks at a batch.
+/// A join filter that checks for cancellation before it evaluates a batch.
 #[derive(Debug)]
-struct Checked {
+struct CancellableFilter {
     inner: Arc<dyn PhysicalExpr>,
-    stop: Arc<Stop>,
+    cancellation: Arc<QueryCancellation>,
 }
 
 thread_local! {
-    /// When a filter on this thread last gave the thread's other tasks away.
-    static HANDED_ON: Cell<Option<Instant>> = const { Cell::new(None) };
+    /// Time of the last hand-off of this thread's other tasks.
+    static LAST_HAND_OFF: Cell<Option<Instant>> = const { Cell::new(None) };
 }
 
-/// Gives this thread's other tasks to another thread, if that was not done just now.
-fn hand_on() {
+/// Hands this thread's other tasks to another thread, unless that was done recently.
+fn hand_off_other_tasks() {
     let now = Instant::now();
-    if HANDED_ON.get().is_none_or(|at| now - at >= THREAD_HELD) {
-        HANDED_ON.set(Some(now));
+    if LAST_HAND_OFF.get().is_none_or(|last| now - last >= HAND_OFF_INTERVAL) {
+        LAST_HAND_OFF.set(Some(now));
         tokio::task::block_in_place(|| ());
     }
 }
 
-impl PhysicalExpr for Checked {
+impl PhysicalExpr for CancellableFilter {
     fn data_type(&self, input: &Schema) -> Result<DataType> {
         self.inner.data_type(input)
     }
@@ -204,8 +211,8 @@ impl PhysicalExpr for Checked {
     }
 
     fn evaluate(&self, batch: &RecordBatch) -> Result<ColumnarValue> {
-        self.stop.check().map_err(Error::inside)?;
-        hand_on();
+        self.cancellation.check().map_err(Error::into_datafusion)?;
+        hand_off_other_tasks();
         self.inner.evaluate(batch)
     }
 
@@ -214,7 +221,7 @@ impl PhysicalExpr for Checked {
     }
 
     fn with_new_children(self: Arc<Self>, mut children: Vec<Arc<dyn PhysicalExpr>>) -> Result<Arc<dyn PhysicalExpr>> {
-        Ok(Arc::new(Checked { inner: children.swap_remove(0), stop: self.stop.clone() }))
+        Ok(Arc::new(CancellableFilter { inner: children.swap_remove(0), cancellation: self.cancellation.clone() }))
     }
 
     fn try_to_proto(&self, context: &PhysicalExprEncodeCtx<'_>) -> Result<Option<PhysicalExprNode>> {
@@ -226,21 +233,21 @@ impl PhysicalExpr for Checked {
     }
 }
 
-impl fmt::Display for Checked {
+impl fmt::Display for CancellableFilter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.inner.fmt(f)
     }
 }
 
-impl PartialEq for Checked {
-    fn eq(&self, other: &Checked) -> bool {
+impl PartialEq for CancellableFilter {
+    fn eq(&self, other: &CancellableFilter) -> bool {
         self.inner.eq(&other.inner)
     }
 }
 
-impl Eq for Checked {}
+impl Eq for CancellableFilter {}
 
-impl Hash for Checked {
+impl Hash for CancellableFilter {
     fn hash<H: Hasher>(&self, state: &mut H) {
         self.inner.hash(state);
     }

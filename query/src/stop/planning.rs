@@ -1,6 +1,7 @@
-//! Rules that ask whether the query may go on before they look at its plan.
+//! Wrappers that check for cancellation before each analyzer or optimizer rule.
 //!
-//! A long statement is planned for seconds, without yielding. So it ends within one rule of its deadline.
+//! Planning a long statement can take seconds without yielding. With these checks it stops within
+//! one rule of its deadline.
 
 use std::sync::Arc;
 
@@ -15,29 +16,29 @@ use datafusion::physical_plan::ExecutionPlan;
 
 use super::check_current;
 
-type Analyzer = Arc<dyn AnalyzerRule + Send + Sync>;
-type Optimizer = Arc<dyn OptimizerRule + Send + Sync>;
-type Physical = Arc<dyn PhysicalOptimizerRule + Send + Sync>;
+type AnalyzerRuleRef = Arc<dyn AnalyzerRule + Send + Sync>;
+type OptimizerRuleRef = Arc<dyn OptimizerRule + Send + Sync>;
+type PhysicalRuleRef = Arc<dyn PhysicalOptimizerRule + Send + Sync>;
 
-/// Those that agree on types.
-pub(crate) fn analyzer_rules(rules: Vec<Analyzer>) -> Vec<Analyzer> {
-    rules.into_iter().map(|rule| Arc::new(Asking(rule)) as Analyzer).collect()
+/// Wraps the analyzer rules.
+pub(crate) fn analyzer_rules(rules: Vec<AnalyzerRuleRef>) -> Vec<AnalyzerRuleRef> {
+    rules.into_iter().map(|rule| Arc::new(CancellableRule(rule)) as AnalyzerRuleRef).collect()
 }
 
-/// Those that make a plan better.
-pub(crate) fn optimizer_rules(rules: Vec<Optimizer>) -> Vec<Optimizer> {
-    rules.into_iter().map(|rule| Arc::new(Asking(rule)) as Optimizer).collect()
+/// Wraps the logical optimizer rules.
+pub(crate) fn optimizer_rules(rules: Vec<OptimizerRuleRef>) -> Vec<OptimizerRuleRef> {
+    rules.into_iter().map(|rule| Arc::new(CancellableRule(rule)) as OptimizerRuleRef).collect()
 }
 
-/// Those for its steps.
-pub(crate) fn physical_rules(rules: Vec<Physical>) -> Vec<Physical> {
-    rules.into_iter().map(|rule| Arc::new(Asking(rule)) as Physical).collect()
+/// Wraps the physical optimizer rules.
+pub(crate) fn physical_rules(rules: Vec<PhysicalRuleRef>) -> Vec<PhysicalRuleRef> {
+    rules.into_iter().map(|rule| Arc::new(CancellableRule(rule)) as PhysicalRuleRef).collect()
 }
 
 #[derive(Debug)]
-struct Asking<R>(R);
+struct CancellableRule<R>(R);
 
-impl AnalyzerRule for Asking<Analyzer> {
+impl AnalyzerRule for CancellableRule<AnalyzerRuleRef> {
     fn name(&self) -> &str {
         self.0.name()
     }
@@ -48,7 +49,7 @@ impl AnalyzerRule for Asking<Analyzer> {
     }
 }
 
-impl OptimizerRule for Asking<Optimizer> {
+impl OptimizerRule for CancellableRule<OptimizerRuleRef> {
     fn name(&self) -> &str {
         self.0.name()
     }
@@ -63,7 +64,7 @@ impl OptimizerRule for Asking<Optimizer> {
     }
 }
 
-impl PhysicalOptimizerRule for Asking<Physical> {
+impl PhysicalOptimizerRule for CancellableRule<PhysicalRuleRef> {
     fn name(&self) -> &str {
         self.0.name()
     }

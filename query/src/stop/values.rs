@@ -1,6 +1,7 @@
-//! Window functions that give a value of their partition to row after row.
+//! Cancellation checks for window functions that return a value of their partition for each row.
 //!
-//! Each row gets a copy of its own, also of a text that rows could share, and all rows of a partition may be answered in one go.
+//! Each row gets its own copy, even of a string that rows could share, and a whole partition may be
+//! evaluated without yielding.
 
 use std::ops::Range;
 
@@ -11,28 +12,28 @@ use datafusion::logical_expr::window_state::WindowAggState;
 
 use super::check_current;
 
-/// Bytes that are given between two questions.
-const UNASKED_BYTES: usize = 1 << 20;
+/// Bytes of output between two cancellation checks.
+const CHECK_INTERVAL_BYTES: usize = 1 << 20;
 
-/// The same values; now and then it asks whether the query may go on.
-pub(crate) fn stoppable_values(inner: Box<dyn PartitionEvaluator>) -> Box<dyn PartitionEvaluator> {
-    // Many small partitions add up too: each asks at first.
-    Box::new(Asking { inner, unasked: UNASKED_BYTES })
+/// Wraps `inner` so that it periodically checks for cancellation.
+pub(crate) fn cancellable_evaluator(inner: Box<dyn PartitionEvaluator>) -> Box<dyn PartitionEvaluator> {
+    // Many small partitions add up too, so each one checks before its first value.
+    Box::new(CancellableEvaluator { inner, bytes_since_check: CHECK_INTERVAL_BYTES })
 }
 
 #[derive(Debug)]
-struct Asking {
+struct CancellableEvaluator {
     inner: Box<dyn PartitionEvaluator>,
-    unasked: usize,
+    bytes_since_check: usize,
 }
 
-impl PartitionEvaluator for Asking {
+impl PartitionEvaluator for CancellableEvaluator {
     fn evaluate(&mut self, values: &[ArrayRef], frame: &Range<usize>) -> Result<ScalarValue> {
-        if self.unasked >= UNASKED_BYTES {
+        if self.bytes_since_check >= CHECK_INTERVAL_BYTES {
             check_current()?;
-            self.unasked = 0;
+            self.bytes_since_check = 0;
         }
-        self.inner.evaluate(values, frame).inspect(|value| self.unasked += value.size())
+        self.inner.evaluate(values, frame).inspect(|value| self.bytes_since_check += value.size())
     }
 
     fn evaluate_all(&mut self, values: &[ArrayRef], rows: usize) -> Result<ArrayRef> {

@@ -1,4 +1,4 @@
-//! The rows of one partition on their way into groups.
+//! Aggregation of one input partition by runs.
 
 use std::fmt;
 use std::ops::Range;
@@ -23,100 +23,101 @@ use futures::StreamExt;
 use futures::stream::{self, Fuse};
 use parking_lot::Mutex;
 
-use super::values::Stretches;
+use super::values::Runs;
 
-/// Rows that a stretch must have on average: to look for shorter ones costs more than it saves.
-const LEAST_ROWS: usize = 4;
-/// Rows from which on that is known.
-const ENOUGH_ROWS: usize = 4_096;
+/// Minimum average run length. Detecting shorter runs costs more than it saves.
+const MIN_AVG_RUN_ROWS: usize = 4;
+/// Number of input rows after which the average run length is trusted.
+const SAMPLE_ROWS: usize = 4_096;
 
-/// The groups of one partition.
-pub(super) struct Groups {
-    ordinary: Arc<AggregateExec>,
+/// The aggregation state of one partition.
+pub(super) struct RunAggregateStream {
+    aggregate: Arc<AggregateExec>,
     context: Arc<TaskContext>,
-    /// What comes in; from when stretches are too short, the groups that the ordinary step makes of it.
+    /// The input. After the fallback, the output of the regular operator instead.
     input: Fuse<SendableRecordBatchStream>,
-    is_handed_over: bool,
-    /// What came in so far.
+    has_fallen_back: bool,
+    /// Number of input rows and runs so far.
     rows: usize,
-    stretches: usize,
+    runs: usize,
     keys: Box<dyn GroupValues>,
-    /// Which groups get no more rows, as far as the order of the input tells.
+    /// Tracks which groups are complete, based on the input ordering.
     order: GroupOrdering,
-    /// So many of them are worth taking out: one at first, as a LIMIT may want no more, then twice as many each time, up to a batch.
-    enough: usize,
+    /// Number of complete groups that triggers an emit. It starts at one, because a `LIMIT` may
+    /// need no more, and doubles up to the batch size.
+    emit_threshold: usize,
     accumulators: Vec<Box<dyn GroupsAccumulator>>,
     memory: MemoryReservation,
-    /// Groups that are taken out, before any others.
+    /// Emitted groups that must be returned before any others.
     ready: Option<RecordBatch>,
     baseline: BaselineMetrics,
 }
 
-impl Groups {
-    pub(super) fn begin(
-        ordinary: Arc<AggregateExec>,
+impl RunAggregateStream {
+    pub(super) fn new(
+        aggregate: Arc<AggregateExec>,
         partition: usize,
         context: Arc<TaskContext>,
         metrics: &ExecutionPlanMetricsSet,
-    ) -> Result<Groups> {
-        let order = GroupOrdering::try_new(ordinary.input_order_mode())?;
-        let keys = new_group_values(ordinary.group_expr().group_schema(&ordinary.input().schema())?, &order)?;
-        let accumulators = ordinary.aggr_expr().iter().map(|call| call.create_groups_accumulator()).collect::<Result<Vec<_>>>()?;
-        let memory = MemoryConsumer::new(format!("GroupByStretches[{partition}]")).with_can_spill(true).register(context.memory_pool());
-        Ok(Groups {
-            input: ordinary.input().execute(partition, context.clone())?.fuse(),
-            is_handed_over: false,
+    ) -> Result<RunAggregateStream> {
+        let order = GroupOrdering::try_new(aggregate.input_order_mode())?;
+        let keys = new_group_values(aggregate.group_expr().group_schema(&aggregate.input().schema())?, &order)?;
+        let accumulators = aggregate.aggr_expr().iter().map(|call| call.create_groups_accumulator()).collect::<Result<Vec<_>>>()?;
+        let memory = MemoryConsumer::new(format!("RunAggregate[{partition}]")).with_can_spill(true).register(context.memory_pool());
+        Ok(RunAggregateStream {
+            input: aggregate.input().execute(partition, context.clone())?.fuse(),
+            has_fallen_back: false,
             rows: 0,
-            stretches: 0,
+            runs: 0,
             keys,
             order,
-            enough: 1,
+            emit_threshold: 1,
             accumulators,
             memory,
             ready: None,
             baseline: BaselineMetrics::new(metrics, partition),
-            ordinary,
+            aggregate,
             context,
         })
     }
 
-    /// The next groups as partial states, and what gives those after them.
-    pub(super) async fn give(mut self) -> Result<Option<(RecordBatch, Groups)>> {
+    /// Returns the next batch of partial states, together with the remaining stream state.
+    pub(super) async fn next_batch(mut self) -> Result<Option<(RecordBatch, RunAggregateStream)>> {
         let elapsed = self.baseline.elapsed_compute().clone();
         loop {
             if let Some(ready) = self.ready.take() {
-                let given = ready.slice(0, ready.num_rows().min(self.batch_rows()));
-                match ready.num_rows() - given.num_rows() {
-                    0 => self.memory.resize(self.bytes()),
-                    left => self.ready = Some(ready.slice(given.num_rows(), left)),
+                let output = ready.slice(0, ready.num_rows().min(self.batch_rows()));
+                match ready.num_rows() - output.num_rows() {
+                    0 => self.memory.resize(self.memory_size()),
+                    remaining => self.ready = Some(ready.slice(output.num_rows(), remaining)),
                 }
-                self.baseline.record_output(given.num_rows());
-                return Ok(Some((given, self)));
+                self.baseline.record_output(output.num_rows());
+                return Ok(Some((output, self)));
             }
             let batch = self.input.next().await.transpose()?;
             let _timer = elapsed.timer();
             match batch {
-                Some(groups) if self.is_handed_over => self.ready = Some(groups),
+                Some(groups) if self.has_fallen_back => self.ready = Some(groups),
                 Some(batch) => {
-                    let keys = evaluate_group_by(self.ordinary.group_expr(), &batch)?.swap_remove(0);
-                    let stretches = partition(&keys)?.ranges();
+                    let keys = evaluate_group_by(self.aggregate.group_expr(), &batch)?.swap_remove(0);
+                    let runs = partition(&keys)?.ranges();
                     self.rows += batch.num_rows();
-                    self.stretches += stretches.len();
-                    if self.rows < ENOUGH_ROWS || self.rows >= LEAST_ROWS * self.stretches {
-                        self.add(&batch, &keys, stretches)?;
+                    self.runs += runs.len();
+                    if self.rows < SAMPLE_ROWS || self.rows >= MIN_AVG_RUN_ROWS * self.runs {
+                        self.aggregate_batch(&batch, &keys, runs)?;
                         continue;
                     }
                     if !self.keys.is_empty() {
-                        self.take_last()?;
+                        self.emit_remaining()?;
                     }
-                    self.input = handed_over(&self.ordinary, batch, self.input, self.context.clone())?.fuse();
-                    self.is_handed_over = true;
+                    self.input = fall_back(&self.aggregate, batch, self.input, self.context.clone())?.fuse();
+                    self.has_fallen_back = true;
                 }
                 None if self.keys.is_empty() => {
                     self.baseline.done();
                     return Ok(None);
                 }
-                None => self.take_last()?,
+                None => self.emit_remaining()?,
             }
         }
     }
@@ -125,98 +126,101 @@ impl Groups {
         self.context.session_config().batch_size()
     }
 
-    /// Adds a batch to its groups. Takes out those that are done once there are enough, and all where there is no room for them.
-    fn add(&mut self, batch: &RecordBatch, keys: &[ArrayRef], rows: Vec<Range<usize>>) -> Result<()> {
-        let firsts = UInt32Array::from_iter_values(rows.iter().map(|rows| rows.start as u32));
-        let keys = take_arrays(keys, &firsts, None)?;
-        let (known, mut groups) = (self.keys.len(), Vec::with_capacity(rows.len()));
+    /// Aggregates a batch. Emits the complete groups once there are enough, or all groups if the
+    /// memory reservation fails.
+    fn aggregate_batch(&mut self, batch: &RecordBatch, keys: &[ArrayRef], rows: Vec<Range<usize>>) -> Result<()> {
+        let run_starts = UInt32Array::from_iter_values(rows.iter().map(|rows| rows.start as u32));
+        let keys = take_arrays(keys, &run_starts, None)?;
+        let (previous_total, mut groups) = (self.keys.len(), Vec::with_capacity(rows.len()));
         self.keys.intern(&keys, &mut groups)?;
         let total = self.keys.len();
-        if total > known {
+        if total > previous_total {
             self.order.new_groups(&keys, &groups, total)?;
         }
-        let stretches = Stretches { rows, groups, total };
-        for (call, accumulator) in self.ordinary.aggr_expr().iter().zip(&mut self.accumulators) {
-            stretches.add(batch, call, accumulator.as_mut())?;
+        let runs = Runs { rows, groups, total_groups: total };
+        for (call, accumulator) in self.aggregate.aggr_expr().iter().zip(&mut self.accumulators) {
+            runs.accumulate(batch, call, accumulator.as_mut())?;
         }
-        let are_enough = |done: &EmitTo| matches!(done, EmitTo::First(groups) if *groups >= self.enough);
-        let out = match self.memory.try_resize(self.bytes()) {
-            Ok(()) => self.order.emit_to().filter(are_enough),
+        let reaches_threshold = |done: &EmitTo| matches!(done, EmitTo::First(groups) if *groups >= self.emit_threshold);
+        let emit_to = match self.memory.try_resize(self.memory_size()) {
+            Ok(()) => self.order.emit_to().filter(reaches_threshold),
             Err(_) => Some(EmitTo::All),
         };
-        if let Some(out) = out {
-            self.enough = (2 * self.enough).min(self.batch_rows());
-            self.ready = Some(self.take(out)?);
-            self.memory.try_resize(self.bytes())?;
+        if let Some(emit_to) = emit_to {
+            self.emit_threshold = (2 * self.emit_threshold).min(self.batch_rows());
+            self.ready = Some(self.emit(emit_to)?);
+            self.memory.try_resize(self.memory_size())?;
         }
         Ok(())
     }
 
-    /// Takes out all groups where no more are made. They may be many batches, and are counted until the last of these is given: the pool is
-    /// told, not asked, as they are there.
-    fn take_last(&mut self) -> Result<()> {
-        let groups = self.take(EmitTo::All)?;
+    /// Emits all groups once no more will be created.
+    ///
+    /// They may span many batches and stay reserved until the last is returned. The reservation is
+    /// resized unconditionally, because the memory is already allocated.
+    fn emit_remaining(&mut self) -> Result<()> {
+        let groups = self.emit(EmitTo::All)?;
         self.memory.resize(groups.get_array_memory_size());
         self.ready = Some(groups);
         Ok(())
     }
 
-    fn bytes(&self) -> usize {
+    fn memory_size(&self) -> usize {
         self.keys.size() + self.accumulators.iter().map(|accumulator| accumulator.size()).sum::<usize>()
     }
 
-    /// Takes out groups as partial states.
-    fn take(&mut self, out: EmitTo) -> Result<RecordBatch> {
-        let mut columns = self.keys.emit(out)?;
+    /// Removes groups and returns them as partial states.
+    fn emit(&mut self, emit_to: EmitTo) -> Result<RecordBatch> {
+        let mut columns = self.keys.emit(emit_to)?;
         for accumulator in &mut self.accumulators {
-            columns.extend(accumulator.state(out)?);
+            columns.extend(accumulator.state(emit_to)?);
         }
-        match out {
+        match emit_to {
             EmitTo::First(groups) => self.order.remove_groups(groups),
             EmitTo::All => {
                 self.keys.clear_shrink(0);
                 self.order.reset();
             }
         }
-        Ok(RecordBatch::try_new(self.ordinary.schema(), columns)?)
+        Ok(RecordBatch::try_new(self.aggregate.schema(), columns)?)
     }
 }
 
-/// The groups that the ordinary step makes of a batch and the input after it.
-fn handed_over(
-    ordinary: &Arc<AggregateExec>,
+/// Runs the regular operator on `batch` and the rest of `input`.
+fn fall_back(
+    aggregate: &Arc<AggregateExec>,
     batch: RecordBatch,
     input: Fuse<SendableRecordBatchStream>,
     context: Arc<TaskContext>,
 ) -> Result<SendableRecordBatchStream> {
-    let schema = ordinary.input().schema();
+    let schema = aggregate.input().schema();
     let rows = stream::iter([Ok(batch)]).chain(input);
     let rows: SendableRecordBatchStream = Box::pin(RecordBatchStreamAdapter::new(schema.clone(), rows));
-    let rest: Arc<dyn PartitionStream> = Arc::new(Rest { schema: schema.clone(), rows: Mutex::new(Some(rows)) });
+    let rest: Arc<dyn PartitionStream> = Arc::new(RemainingInput { schema: schema.clone(), rows: Mutex::new(Some(rows)) });
     let rest = StreamingTableExec::try_new(schema, vec![rest], None, None, false, None)?;
-    // It goes on in the order that the input has.
+    // The remaining rows keep the input's ordering.
     let options = ReplaceChildrenOptions::new(ChildrenPropertiesMode::Keep);
-    ordinary.clone().replace_children(vec![Arc::new(rest)], options)?.execute(0, context)
+    aggregate.clone().replace_children(vec![Arc::new(rest)], options)?.execute(0, context)
 }
 
-/// Rows that are coming already, as a step can have them.
-struct Rest {
+/// Exposes a stream that has already started as the input of an operator.
+struct RemainingInput {
     schema: SchemaRef,
     rows: Mutex<Option<SendableRecordBatchStream>>,
 }
 
-impl PartitionStream for Rest {
+impl PartitionStream for RemainingInput {
     fn schema(&self) -> &SchemaRef {
         &self.schema
     }
 
     fn execute(&self, _context: Arc<TaskContext>) -> SendableRecordBatchStream {
-        self.rows.lock().take().expect("a step reads its input once")
+        self.rows.lock().take().expect("an operator executes its input only once")
     }
 }
 
-impl fmt::Debug for Rest {
+impl fmt::Debug for RemainingInput {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Rest")
+        f.write_str("RemainingInput")
     }
 }

@@ -1,21 +1,25 @@
-//! GROUP BY over rows that come in order: a group is looked up once for all rows that follow each other in it.
+//! `GROUP BY` over ordered input, with one group lookup per run of consecutive rows with equal
+//! keys.
 //!
-//! A scan gives rows in order of tags and time, so `time_bucket('1h', time)`, with tags or without, stays the same for dozens to hundreds of
-//! rows: a stretch. DataFusion looks up the group of each row by its hash and adds values one by one. [`GroupByStretches`] puts
-//! [`ByStretches`] in the place of such a step where it is the first of two, the partial one. It gives the same groups, in the same order and
-//! form, so that the final step stays DataFusion's:
+//! A scan returns rows ordered by tags and time, so `time_bucket('1h', time)`, with or without
+//! tags, is constant over runs of dozens to hundreds of rows. DataFusion hashes every row and
+//! accumulates the values one by one. [`RunAggregation`] replaces such a partial aggregate with
+//! [`RunAggregateExec`], which emits the same groups in the same order and state format, so the
+//! final aggregate remains DataFusion's.
 //!
-//! - What functions make of values is for their accumulators to say, which are the same. Sums of floats are added in another order; that
-//!   may show in their last digit, as it does where they come from several shards.
-//! - What it holds is counted, and given early where the memory pool refuses more: the final step puts parts of a group together.
-//! - Where stretches are short, the ordinary step goes on with the rest of the rows.
+//! - The accumulators are DataFusion's own. Floats are summed in a different order, which can
+//!   change the last digit, just as when they come from several shards.
+//! - Memory is reserved in the pool. If the reservation fails, groups are emitted early and the
+//!   final aggregate merges them.
+//! - If the runs are short, the regular operator takes over for the remaining rows.
 //!
-//! It does not travel. Another node gets the ordinary step, and does the same to it.
+//! The operator is serialized as the regular aggregate, and the receiving node applies the rule
+//! again.
 //!
-//! | file | answers |
+//! | Module | Contents |
 //! |---|---|
-//! | `groups` | the rows of one partition on their way into groups |
-//! | `values` | the values of a stretch, added at once |
+//! | `stream` | aggregation of one partition |
+//! | `accumulate` | vectorized accumulation of the values of a run |
 
 mod groups;
 mod values;
@@ -43,24 +47,25 @@ use datafusion::physical_plan::{
 };
 use futures::stream;
 
-use self::groups::Groups;
+use self::groups::RunAggregateStream;
 use crate::shard_scan::ShardScanExec;
-use crate::table::Which;
+use crate::table::ScanKind;
 
-/// Functions whose values may be added in any order.
-const FUNCTIONS: [&str; 5] = ["avg", "count", "max", "min", "sum"];
+/// Aggregate functions whose input may be accumulated in any order.
+const SUPPORTED_FUNCTIONS: [&str; 5] = ["avg", "count", "max", "min", "sum"];
 
-/// The optimizer rule. Like [`crate::sweep::Sweeping`] it comes before DataFusion links changing filters to the scans.
+/// The optimizer rule. Like `TimeOrderedLimit`, it must run before DataFusion pushes dynamic
+/// filters down to the scans.
 #[derive(Debug)]
-pub(crate) struct GroupByStretches;
+pub(crate) struct RunAggregation;
 
-impl PhysicalOptimizerRule for GroupByStretches {
+impl PhysicalOptimizerRule for RunAggregation {
     fn optimize(&self, plan: Arc<dyn ExecutionPlan>, _config: &ConfigOptions) -> Result<Arc<dyn ExecutionPlan>> {
-        by_stretches(plan)
+        with_run_aggregates(plan)
     }
 
     fn name(&self) -> &str {
-        "GroupByStretches"
+        "RunAggregation"
     }
 
     fn schema_check(&self) -> bool {
@@ -68,92 +73,95 @@ impl PhysicalOptimizerRule for GroupByStretches {
     }
 }
 
-/// The plan with groups that are made by stretches, where that fits.
-pub(crate) fn by_stretches(plan: Arc<dyn ExecutionPlan>) -> Result<Arc<dyn ExecutionPlan>> {
-    let plan = plan.transform_up(|step| {
-        Ok(match step.downcast_ref::<AggregateExec>().filter(|aggregate| fits(aggregate)) {
-            Some(aggregate) => Transformed::yes(Arc::new(ByStretches::of(aggregate)) as Arc<dyn ExecutionPlan>),
-            None => Transformed::no(step),
+/// Replaces each eligible partial aggregate in `plan` with a [`RunAggregateExec`].
+pub(crate) fn with_run_aggregates(plan: Arc<dyn ExecutionPlan>) -> Result<Arc<dyn ExecutionPlan>> {
+    let plan = plan.transform_up(|operator| {
+        Ok(match operator.downcast_ref::<AggregateExec>().filter(|aggregate| is_eligible(aggregate)) {
+            Some(aggregate) => Transformed::yes(Arc::new(RunAggregateExec::new(aggregate)) as Arc<dyn ExecutionPlan>),
+            None => Transformed::no(operator),
         })
     })?;
     Ok(plan.data)
 }
 
-fn fits(aggregate: &AggregateExec) -> bool {
+fn is_eligible(aggregate: &AggregateExec) -> bool {
     let (groups, input) = (aggregate.group_expr(), aggregate.input());
     let schema = input.schema();
-    let is_known = |call: &Arc<AggregateFunctionExpr>| {
-        FUNCTIONS.contains(&call.fun().name()) && !call.is_distinct() && call.order_bys().is_empty() && call.groups_accumulator_supported()
+    let is_supported = |call: &Arc<AggregateFunctionExpr>| {
+        SUPPORTED_FUNCTIONS.contains(&call.fun().name())
+            && !call.is_distinct()
+            && call.order_bys().is_empty()
+            && call.groups_accumulator_supported()
     };
     *aggregate.mode() == AggregateMode::Partial
         && groups.is_single()
         && !groups.is_empty()
         && groups.expr().iter().all(|(key, _)| key.data_type(&schema).is_ok_and(|kind| !kind.is_nested()))
-        && aggregate.aggr_expr().iter().all(is_known)
+        && aggregate.aggr_expr().iter().all(is_supported)
         && aggregate.filter_expr().iter().all(Option::is_none)
         && aggregate.limit_options().is_none()
-        && comes_in_order(input)
+        && preserves_scan_order(input)
 }
 
-/// Whether rows come from a scan as it gives them, perhaps without some of them.
-fn comes_in_order(step: &Arc<dyn ExecutionPlan>) -> bool {
-    if let Some(scan) = step.downcast_ref::<ShardScanExec>() {
-        return scan.parts().which == Which::Every;
+/// Returns whether `operator` returns the rows of a scan in scan order, possibly filtered.
+fn preserves_scan_order(operator: &Arc<dyn ExecutionPlan>) -> bool {
+    if let Some(scan) = operator.downcast_ref::<ShardScanExec>() {
+        return scan.config().kind == ScanKind::All;
     }
-    let passes_on = step.is::<FilterExec>()
-        || step.is::<ProjectionExec>()
-        || step.is::<CooperativeExec>()
-        || step.downcast_ref::<RepartitionExec>().is_some_and(|r| matches!(r.partitioning(), Partitioning::RoundRobinBatch(_)));
-    passes_on && comes_in_order(step.children()[0])
+    let preserves_order = operator.is::<FilterExec>()
+        || operator.is::<ProjectionExec>()
+        || operator.is::<CooperativeExec>()
+        || operator.downcast_ref::<RepartitionExec>().is_some_and(|r| matches!(r.partitioning(), Partitioning::RoundRobinBatch(_)));
+    preserves_order && preserves_scan_order(operator.children()[0])
 }
 
-/// A partial aggregate that looks up a group once for each stretch of its rows. To whoever asks it is the ordinary step, and as that it
-/// travels to other nodes.
+/// A partial aggregate that looks up the group once per run. It downcasts to the regular
+/// `AggregateExec`, and is serialized as one.
 #[derive(Debug)]
-struct ByStretches {
-    ordinary: Arc<AggregateExec>,
+struct RunAggregateExec {
+    aggregate: Arc<AggregateExec>,
     metrics: ExecutionPlanMetricsSet,
 }
 
-impl ByStretches {
-    fn of(ordinary: &AggregateExec) -> ByStretches {
-        ByStretches { ordinary: Arc::new(ordinary.clone()), metrics: ExecutionPlanMetricsSet::new() }
+impl RunAggregateExec {
+    fn new(aggregate: &AggregateExec) -> RunAggregateExec {
+        RunAggregateExec { aggregate: Arc::new(aggregate.clone()), metrics: ExecutionPlanMetricsSet::new() }
     }
 }
 
-impl DisplayAs for ByStretches {
+impl DisplayAs for RunAggregateExec {
     fn fmt_as(&self, kind: DisplayFormatType, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.ordinary.fmt_as(kind, f)?;
+        self.aggregate.fmt_as(kind, f)?;
         match kind {
-            DisplayFormatType::Default | DisplayFormatType::Verbose => f.write_str(", by stretches"),
+            DisplayFormatType::Default | DisplayFormatType::Verbose => f.write_str(", by runs"),
             DisplayFormatType::TreeRender => Ok(()),
         }
     }
 }
 
-impl ExecutionPlan for ByStretches {
+impl ExecutionPlan for RunAggregateExec {
     fn name(&self) -> &str {
-        self.ordinary.name()
+        self.aggregate.name()
     }
 
     fn downcast_delegate(&self) -> Option<&dyn ExecutionPlan> {
-        Some(&*self.ordinary)
+        Some(&*self.aggregate)
     }
 
     fn properties(&self) -> &Arc<PlanProperties> {
-        self.ordinary.properties()
+        self.aggregate.properties()
     }
 
     fn children(&self) -> Vec<&Arc<dyn ExecutionPlan>> {
-        self.ordinary.children()
+        self.aggregate.children()
     }
 
     fn cardinality_effect(&self) -> CardinalityEffect {
-        self.ordinary.cardinality_effect()
+        self.aggregate.cardinality_effect()
     }
 
     fn apply_expressions(&self, f: &mut dyn FnMut(&Arc<dyn PhysicalExpr>) -> Result<TreeNodeRecursion>) -> Result<TreeNodeRecursion> {
-        self.ordinary.apply_expressions(f)
+        self.aggregate.apply_expressions(f)
     }
 
     fn replace_children(
@@ -161,11 +169,13 @@ impl ExecutionPlan for ByStretches {
         children: Vec<Arc<dyn ExecutionPlan>>,
         options: ReplaceChildrenOptions,
     ) -> Result<Arc<dyn ExecutionPlan>> {
-        let ordinary = self.ordinary.clone().replace_children(children, options)?;
-        Ok(Arc::new(ByStretches::of(ordinary.downcast_ref::<AggregateExec>().expect("an aggregate stays one"))))
+        let aggregate = self.aggregate.clone().replace_children(children, options)?;
+        Ok(Arc::new(RunAggregateExec::new(
+            aggregate.downcast_ref::<AggregateExec>().expect("replacing the children of an aggregate yields an aggregate"),
+        )))
     }
 
-    #[allow(deprecated)] // The trait still demands it; DataFusion calls `replace_children`.
+    #[allow(deprecated)] // The trait still requires it; DataFusion calls `replace_children`.
     fn with_new_children(self: Arc<Self>, children: Vec<Arc<dyn ExecutionPlan>>) -> Result<Arc<dyn ExecutionPlan>> {
         self.replace_children(children, ReplaceChildrenOptions::new(ChildrenPropertiesMode::Recompute))
     }
@@ -175,8 +185,8 @@ impl ExecutionPlan for ByStretches {
     }
 
     fn execute(&self, partition: usize, context: Arc<TaskContext>) -> Result<SendableRecordBatchStream> {
-        let groups = Groups::begin(self.ordinary.clone(), partition, context, &self.metrics)?;
-        Ok(Box::pin(RecordBatchStreamAdapter::new(self.schema(), stream::try_unfold(groups, Groups::give))))
+        let groups = RunAggregateStream::new(self.aggregate.clone(), partition, context, &self.metrics)?;
+        Ok(Box::pin(RecordBatchStreamAdapter::new(self.schema(), stream::try_unfold(groups, RunAggregateStream::next_batch))))
     }
 }
 

@@ -1,4 +1,5 @@
-//! The same groups as without stretches, whatever the rows.
+//! Checks that run aggregation produces the same groups as DataFusion's aggregate on a variety of
+//! inputs.
 
 use datafusion::arrow::array::{ArrayRef, Float64Array, Int64Array, RecordBatch, StringViewArray};
 use datafusion::arrow::compute::SortOptions;
@@ -34,34 +35,34 @@ const CALLS: [(&str, &str); 10] = [
     ("max", "device"),
 ];
 
-/// What rows there are, and what becomes of them.
+/// The shape of the input and the expected behaviour.
 #[derive(Clone, Copy, Debug)]
 struct Case {
-    /// Keys that are grouped by, and how many of them the rows are in order of.
+    /// Number of group keys, and how many of them the input is sorted by.
     keys: usize,
     sorted_by: usize,
     hours: u64,
-    longest_stretch: u64,
-    has_odd_floats: bool,
-    /// Bytes that groups may take.
-    bytes: usize,
-    /// Whether groups are given in parts, to be put together.
-    gives_parts: bool,
+    max_run_rows: u64,
+    has_special_floats: bool,
+    /// Memory limit in bytes.
+    memory_limit: usize,
+    /// Whether some groups are emitted in several parts, which the final aggregate merges.
+    emits_early: bool,
 }
 
-const USUAL: Case =
-    Case { keys: 2, sorted_by: 0, hours: 40, longest_stretch: 200, has_odd_floats: false, bytes: usize::MAX, gives_parts: false };
+const DEFAULT_CASE: Case =
+    Case { keys: 2, sorted_by: 0, hours: 40, max_run_rows: 200, has_special_floats: false, memory_limit: usize::MAX, emits_early: false };
 
 const CASES: [Case; 7] = [
-    USUAL,
-    Case { has_odd_floats: true, ..USUAL },
-    Case { keys: 1, has_odd_floats: true, ..USUAL },
-    Case { sorted_by: 1, longest_stretch: 20, ..USUAL },
-    Case { sorted_by: 2, longest_stretch: 20, ..USUAL },
-    // There is no room for all groups.
-    Case { hours: 500, longest_stretch: 20, bytes: 64 << 10, gives_parts: true, ..USUAL },
-    // The ordinary step goes on.
-    Case { longest_stretch: 3, gives_parts: true, ..USUAL },
+    DEFAULT_CASE,
+    Case { has_special_floats: true, ..DEFAULT_CASE },
+    Case { keys: 1, has_special_floats: true, ..DEFAULT_CASE },
+    Case { sorted_by: 1, max_run_rows: 20, ..DEFAULT_CASE },
+    Case { sorted_by: 2, max_run_rows: 20, ..DEFAULT_CASE },
+    // Not all groups fit into memory.
+    Case { hours: 500, max_run_rows: 20, memory_limit: 64 << 10, emits_early: true, ..DEFAULT_CASE },
+    // Falls back to the regular operator.
+    Case { max_run_rows: 3, emits_early: true, ..DEFAULT_CASE },
 ];
 
 fn schema() -> SchemaRef {
@@ -71,32 +72,32 @@ fn schema() -> SchemaRef {
 
 fn rows(case: &Case) -> Vec<RecordBatch> {
     let mut seed = 7_u64;
-    let mut below = |n: u64| {
+    let mut random_below = |n: u64| {
         seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (seed >> 33) % n
     };
-    let mut stretches = 0;
+    let mut runs = 0;
     let mut batch = || {
         let (mut devices, mut hours, mut floats, mut integers) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         while devices.len() < 1_024 {
-            stretches += 1;
+            runs += 1;
             let (device, hour) = match case.sorted_by {
-                0 => (below(5), below(case.hours)),
-                _ => (stretches / 10, stretches % 10),
+                0 => (random_below(5), random_below(case.hours)),
+                _ => (runs / 10, runs % 10),
             };
             let device = (device > 0).then(|| format!("phone with number {device:03}"));
             let hour = (hour > 0).then_some(hour as i64);
-            for _ in 0..1 + below(case.longest_stretch) {
+            for _ in 0..1 + random_below(case.max_run_rows) {
                 devices.push(device.clone());
                 hours.push(hour);
-                floats.push(match below(20) {
+                floats.push(match random_below(20) {
                     0 => None,
-                    1 if case.has_odd_floats => Some(f64::NAN),
-                    2 if case.has_odd_floats => Some(-0.0),
-                    // Sums of these are the same in any order.
+                    1 if case.has_special_floats => Some(f64::NAN),
+                    2 if case.has_special_floats => Some(-0.0),
+                    // Sums of multiples of 0.25 are exact in any order.
                     quarters => Some((quarters as f64 - 5.0) / 4.0),
                 });
-                integers.push(Some(below(100) as i64 - 50).filter(|n| *n != 7));
+                integers.push(Some(random_below(100) as i64 - 50).filter(|n| *n != 7));
             }
         }
         let columns: Vec<ArrayRef> = vec![
@@ -110,8 +111,8 @@ fn rows(case: &Case) -> Vec<RecordBatch> {
     (0..12).map(|_| batch()).collect()
 }
 
-/// DataFusion's step for such rows.
-fn ordinary(case: &Case) -> AggregateExec {
+/// Returns DataFusion's partial aggregate over the case's input.
+fn partial_aggregate(case: &Case) -> AggregateExec {
     let mut session = SessionStateBuilder::new().with_default_features().build();
     corrections::register(&mut session);
     let schema = schema();
@@ -131,61 +132,61 @@ fn ordinary(case: &Case) -> AggregateExec {
     AggregateExec::try_new(AggregateMode::Partial, keys, calls, filters, input, schema.clone()).unwrap()
 }
 
-fn context(bytes: usize) -> Arc<TaskContext> {
-    let env = RuntimeEnvBuilder::new().with_memory_pool(Arc::new(GreedyMemoryPool::new(bytes))).build_arc().unwrap();
+fn context(memory_limit: usize) -> Arc<TaskContext> {
+    let env = RuntimeEnvBuilder::new().with_memory_pool(Arc::new(GreedyMemoryPool::new(memory_limit))).build_arc().unwrap();
     Arc::new(TaskContext::default().with_session_config(SessionConfig::new().with_batch_size(100)).with_runtime(env))
 }
 
-/// The groups that the final step makes of partial states, a line each.
-async fn finished(partial: &AggregateExec, states: Vec<RecordBatch>) -> Vec<String> {
+/// Runs the final aggregate over partial `states` and returns one line per group.
+async fn finalize(partial: &AggregateExec, states: Vec<RecordBatch>) -> Vec<String> {
     let states = MemorySourceConfig::try_new_exec(&[states], partial.schema(), None).unwrap();
     let (keys, calls, filters) = (partial.group_expr().as_final(), partial.aggr_expr().to_vec(), partial.filter_expr().to_vec());
-    let last = AggregateExec::try_new(AggregateMode::Final, keys, calls, filters, states, partial.input_schema()).unwrap();
-    let groups = collect(Arc::new(last), context(usize::MAX)).await.unwrap();
-    let drawn = pretty_format_batches(&groups).unwrap().to_string();
-    let mut lines: Vec<String> = drawn.lines().filter(|line| line.starts_with('|')).skip(1).map(str::to_owned).collect();
+    let final_aggregate = AggregateExec::try_new(AggregateMode::Final, keys, calls, filters, states, partial.input_schema()).unwrap();
+    let groups = collect(Arc::new(final_aggregate), context(usize::MAX)).await.unwrap();
+    let table = pretty_format_batches(&groups).unwrap().to_string();
+    let mut lines: Vec<String> = table.lines().filter(|line| line.starts_with('|')).skip(1).map(str::to_owned).collect();
     lines.sort();
     lines
 }
 
 #[tokio::test]
-async fn groups_are_the_same_as_without_stretches() {
+async fn groups_match_the_regular_aggregate() {
     for case in CASES {
-        let ordinary = ordinary(&case);
-        let expected = collect(Arc::new(ordinary.clone()), context(usize::MAX)).await.unwrap();
-        let expected = finished(&ordinary, expected).await;
-        let states = collect(Arc::new(ByStretches::of(&ordinary)), context(case.bytes)).await.unwrap();
-        let given: usize = states.iter().map(RecordBatch::num_rows).sum();
-        assert_eq!(finished(&ordinary, states).await, expected, "{case:?}");
-        assert_eq!(given > expected.len(), case.gives_parts, "{case:?}: {given} states of {} groups", expected.len());
+        let partial = partial_aggregate(&case);
+        let expected = collect(Arc::new(partial.clone()), context(usize::MAX)).await.unwrap();
+        let expected = finalize(&partial, expected).await;
+        let states = collect(Arc::new(RunAggregateExec::new(&partial)), context(case.memory_limit)).await.unwrap();
+        let emitted: usize = states.iter().map(RecordBatch::num_rows).sum();
+        assert_eq!(finalize(&partial, states).await, expected, "{case:?}");
+        assert_eq!(emitted > expected.len(), case.emits_early, "{case:?}: {emitted} states of {} groups", expected.len());
     }
 }
 
 #[tokio::test]
-async fn the_first_groups_are_given_as_soon_as_they_are_done() {
-    let ordinary = ordinary(&Case { sorted_by: 2, ..USUAL });
-    let states = collect(Arc::new(ByStretches::of(&ordinary)), context(usize::MAX)).await.unwrap();
-    // More than 100 batches come in, of about one group each.
-    let given: Vec<usize> = states.iter().map(RecordBatch::num_rows).collect();
-    assert!(given[0] < 10 && given.len() < 15, "{given:?}");
+async fn first_groups_are_emitted_as_soon_as_they_are_complete() {
+    let partial = partial_aggregate(&Case { sorted_by: 2, ..DEFAULT_CASE });
+    let states = collect(Arc::new(RunAggregateExec::new(&partial)), context(usize::MAX)).await.unwrap();
+    // The input has more than 100 batches, with about one group each.
+    let emitted: Vec<usize> = states.iter().map(RecordBatch::num_rows).collect();
+    assert!(emitted[0] < 10 && emitted.len() < 15, "{emitted:?}");
 }
 
 #[tokio::test]
-async fn groups_are_counted_until_the_last_is_given() {
-    // At the end of the input, and where the ordinary step goes on.
-    for longest_stretch in [20, 3] {
+async fn groups_stay_reserved_until_the_last_is_emitted() {
+    // Covers both the end of the input and the fallback to the regular operator.
+    for max_run_rows in [20, 3] {
         let context = context(usize::MAX);
         let pool = context.memory_pool().clone();
-        let ordinary = ordinary(&Case { hours: 500, longest_stretch, ..USUAL });
-        let mut states = ByStretches::of(&ordinary).execute(0, context).unwrap();
+        let partial = partial_aggregate(&Case { hours: 500, max_run_rows, ..DEFAULT_CASE });
+        let mut states = RunAggregateExec::new(&partial).execute(0, context).unwrap();
         let first = states.try_next().await.unwrap().unwrap();
-        // A part of a batch holds all of it.
-        let held = first.get_array_memory_size();
-        assert!(first.num_rows() == 100 && pool.reserved() >= held, "{} of {held} bytes", pool.reserved());
-        let mut left = held;
+        // A slice keeps its whole batch alive.
+        let batch_bytes = first.get_array_memory_size();
+        assert!(first.num_rows() == 100 && pool.reserved() >= batch_bytes, "{} of {batch_bytes} bytes", pool.reserved());
+        let mut reserved = batch_bytes;
         while states.try_next().await.unwrap().is_some() {
-            left = pool.reserved();
+            reserved = pool.reserved();
         }
-        assert!(left < held, "{left} of {held} bytes");
+        assert!(reserved < batch_bytes, "{reserved} of {batch_bytes} bytes");
     }
 }

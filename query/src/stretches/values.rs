@@ -1,8 +1,9 @@
-//! The values of a stretch, added at once.
+//! Vectorized accumulation of the values of a run.
 //!
-//! DataFusion's accumulators take partial states: what others have made of their rows. Here a stretch is such another: its values are
-//! added several at a time, in no order. Where that would show, the accumulator gets the values themselves: where a sum of integers may
-//! leave 64 bits, where there is NaN or -0 to compare, and for types that few fields have.
+//! DataFusion's accumulators can merge partial states, so each run is reduced to one state, several
+//! values at a time and in no particular order. The raw values go to the accumulator instead where
+//! the order would matter (an integer sum that may overflow, or a comparison with NaN or -0), and
+//! for uncommon types.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -14,76 +15,84 @@ use datafusion::common::Result;
 use datafusion::logical_expr::{ColumnarValue, GroupsAccumulator};
 use datafusion::physical_expr::aggregate::AggregateFunctionExpr;
 
-/// Values that are added side by side.
+/// Number of values accumulated in parallel.
 const LANES: usize = 8;
 
-/// The stretches of one batch.
-pub(super) struct Stretches {
-    /// The rows of each, one after the other.
+/// The runs of one batch.
+pub(super) struct Runs {
+    /// Row range of each run, in order.
     pub(super) rows: Vec<Range<usize>>,
-    /// The group of each.
+    /// Group index of each run.
     pub(super) groups: Vec<usize>,
-    /// How many groups there are.
-    pub(super) total: usize,
+    /// Total number of groups.
+    pub(super) total_groups: usize,
 }
 
-impl Stretches {
-    /// Adds what a function gets of the batch to its groups.
-    pub(super) fn add(&self, batch: &RecordBatch, call: &AggregateFunctionExpr, to: &mut dyn GroupsAccumulator) -> Result<()> {
+impl Runs {
+    /// Accumulates the argument of `call` over `batch` into the groups of the runs.
+    pub(super) fn accumulate(
+        &self,
+        batch: &RecordBatch,
+        call: &AggregateFunctionExpr,
+        accumulator: &mut dyn GroupsAccumulator,
+    ) -> Result<()> {
         let function = call.fun().name();
         let argument = call.expressions().swap_remove(0).evaluate(batch)?;
-        // `count(*)` is `count(1)`.
+        // `count(*)` is planned as `count(1)`.
         if function == "count" && matches!(&argument, ColumnarValue::Scalar(one) if !one.is_null()) {
-            return to.merge_batch(&[counted(self.rows.iter().map(Range::len))], &self.groups, self.total);
+            return accumulator.merge_batch(&[count_array(self.rows.iter().map(Range::len))], &self.groups, self.total_groups);
         }
         let values = argument.into_array(batch.num_rows())?;
-        if let Some(states) = self.states(function, &values) {
-            return to.merge_batch(&states, &self.groups, self.total);
+        if let Some(states) = self.partial_states(function, &values) {
+            return accumulator.merge_batch(&states, &self.groups, self.total_groups);
         }
-        let mut group_of = Vec::with_capacity(values.len());
+        let mut group_indices = Vec::with_capacity(values.len());
         for (rows, group) in self.rows.iter().zip(&self.groups) {
-            group_of.resize(rows.end, *group);
+            group_indices.resize(rows.end, *group);
         }
-        to.update_batch(&[values], &group_of, None, self.total)
+        accumulator.update_batch(&[values], &group_indices, None, self.total_groups)
     }
 
-    /// What the function makes of each stretch, as a partial state; `None` where it shows in which order values are added.
-    fn states(&self, function: &str, values: &ArrayRef) -> Option<Vec<ArrayRef>> {
+    /// Returns the partial state of `function` for each run, or `None` if the result would depend
+    /// on the order of accumulation.
+    fn partial_states(&self, function: &str, values: &ArrayRef) -> Option<Vec<ArrayRef>> {
         let nulls = values.logical_nulls().filter(|nulls| nulls.null_count() > 0);
         let count = |rows: &Range<usize>| match &nulls {
             Some(nulls) => rows.len() - nulls.slice(rows.start, rows.len()).null_count(),
             None => rows.len(),
         };
         let counts: Vec<usize> = self.rows.iter().map(count).collect();
-        // Of no value nothing is made.
-        let made = nulls.as_ref().map(|_| counts.iter().map(|count| *count > 0).collect::<NullBuffer>());
-        let all = match (function, values.data_type()) {
-            ("count", _) => return Some(vec![counted(counts.into_iter())]),
-            ("avg" | "sum", DataType::Float64) => self.folded::<Float64Type>(values, made.clone(), 0.0, |a, b| a + b),
-            ("max", DataType::Float64) if are_ordered(values) => {
-                self.folded::<Float64Type>(values, made.clone(), f64::NEG_INFINITY, |a, b| if b > a { b } else { a })
+        // A run without any non-null value has a null state.
+        let validity = nulls.as_ref().map(|_| counts.iter().map(|count| *count > 0).collect::<NullBuffer>());
+        let reduced = match (function, values.data_type()) {
+            ("count", _) => return Some(vec![count_array(counts.into_iter())]),
+            ("avg" | "sum", DataType::Float64) => self.fold_runs::<Float64Type>(values, validity.clone(), 0.0, |a, b| a + b),
+            ("max", DataType::Float64) if are_totally_ordered(values) => {
+                self.fold_runs::<Float64Type>(values, validity.clone(), f64::NEG_INFINITY, |a, b| if b > a { b } else { a })
             }
-            ("min", DataType::Float64) if are_ordered(values) => {
-                self.folded::<Float64Type>(values, made.clone(), f64::INFINITY, |a, b| if b < a { b } else { a })
+            ("min", DataType::Float64) if are_totally_ordered(values) => {
+                self.fold_runs::<Float64Type>(values, validity.clone(), f64::INFINITY, |a, b| if b < a { b } else { a })
             }
-            ("sum", DataType::Int64) if sum_fits(values) => self.folded::<Int64Type>(values, made.clone(), 0, |a, b| a + b),
-            ("max", DataType::Int64) => self.folded::<Int64Type>(values, made.clone(), i64::MIN, i64::max),
-            ("min", DataType::Int64) => self.folded::<Int64Type>(values, made.clone(), i64::MAX, i64::min),
+            ("sum", DataType::Int64) if sum_cannot_overflow(values) => {
+                self.fold_runs::<Int64Type>(values, validity.clone(), 0, |a, b| a + b)
+            }
+            ("max", DataType::Int64) => self.fold_runs::<Int64Type>(values, validity.clone(), i64::MIN, i64::max),
+            ("min", DataType::Int64) => self.fold_runs::<Int64Type>(values, validity.clone(), i64::MAX, i64::min),
             _ => return None,
         };
         if function != "avg" {
-            return Some(vec![all]);
+            return Some(vec![reduced]);
         }
-        let counts = UInt64Array::new(counts.into_iter().map(|count| count as u64).collect(), made);
-        Some(vec![Arc::new(counts) as ArrayRef, all])
+        let counts = UInt64Array::new(counts.into_iter().map(|count| count as u64).collect(), validity);
+        Some(vec![Arc::new(counts) as ArrayRef, reduced])
     }
 
-    /// The values of each stretch put together; `nothing` is what changes none.
-    fn folded<T: ArrowPrimitiveType>(
+    /// Reduces each run with `add`, whose neutral element is `identity`.
+    fn fold_runs<T: ArrowPrimitiveType>(
         &self,
         values: &ArrayRef,
-        made: Option<NullBuffer>,
-        nothing: T::Native,
+        validity: Option<NullBuffer>,
+        identity: T::Native,
         add: impl Fn(T::Native, T::Native) -> T::Native,
     ) -> ArrayRef {
         let values = values.as_primitive::<T>();
@@ -91,43 +100,43 @@ impl Stretches {
         let values: &[T::Native] = match values.nulls() {
             None => values.values(),
             Some(nulls) => {
-                filled = values.values().iter().zip(nulls).map(|(value, is_there)| if is_there { *value } else { nothing }).collect();
+                filled = values.values().iter().zip(nulls).map(|(value, is_valid)| if is_valid { *value } else { identity }).collect();
                 &filled
             }
         };
-        let folded: Vec<T::Native> = self.rows.iter().map(|rows| fold(&values[rows.clone()], nothing, &add)).collect();
-        Arc::new(PrimitiveArray::<T>::new(folded.into(), made))
+        let folded: Vec<T::Native> = self.rows.iter().map(|rows| fold(&values[rows.clone()], identity, &add)).collect();
+        Arc::new(PrimitiveArray::<T>::new(folded.into(), validity))
     }
 }
 
-fn fold<N: Copy>(values: &[N], nothing: N, add: impl Fn(N, N) -> N) -> N {
-    let (whole, rest) = values.as_chunks::<LANES>();
-    let mut lanes = [nothing; LANES];
-    for values in whole {
+fn fold<N: Copy>(values: &[N], identity: N, add: impl Fn(N, N) -> N) -> N {
+    let (chunks, rest) = values.as_chunks::<LANES>();
+    let mut lanes = [identity; LANES];
+    for values in chunks {
         for (lane, value) in lanes.iter_mut().zip(values) {
             *lane = add(*lane, *value);
         }
     }
-    lanes.iter().chain(rest).fold(nothing, |all, value| add(all, *value))
+    lanes.iter().chain(rest).fold(identity, |reduced, value| add(reduced, *value))
 }
 
-fn counted(counts: impl Iterator<Item = usize>) -> ArrayRef {
+fn count_array(counts: impl Iterator<Item = usize>) -> ArrayRef {
     Arc::new(Int64Array::from_iter_values(counts.map(|count| count as i64)))
 }
 
-/// Whether of any two of these floats one is greater or both are the same: nothing is greater than NaN, nor 0 than -0, but accumulators
-/// have an order for them.
-fn are_ordered(values: &ArrayRef) -> bool {
-    let is_odd = |value: &f64| value.is_nan() || value.to_bits() == (-0.0_f64).to_bits();
-    !values.as_primitive::<Float64Type>().values().iter().fold(false, |found, value| found | is_odd(value))
+/// Returns whether `<` and `>` order these floats as the accumulators do. They do not for NaN and
+/// -0.
+fn are_totally_ordered(values: &ArrayRef) -> bool {
+    let is_special = |value: &f64| value.is_nan() || value.to_bits() == (-0.0_f64).to_bits();
+    !values.as_primitive::<Float64Type>().values().iter().fold(false, |found, value| found | is_special(value))
 }
 
-/// Whether no sum of some of these can leave 64 bits.
-fn sum_fits(values: &ArrayRef) -> bool {
+/// Returns whether no sum over a subset of `values` can overflow `i64`.
+fn sum_cannot_overflow(values: &ArrayRef) -> bool {
     let values = values.as_primitive::<Int64Type>().values();
-    // No value is farther from 0 than this and one more.
+    // No magnitude exceeds `bits + 1`.
     let bits = values.iter().fold(0_i64, |bits, &value| bits | (value ^ (value >> 63)));
-    bits.checked_add(1).and_then(|farthest| farthest.checked_mul(values.len() as i64)).is_some()
+    bits.checked_add(1).and_then(|max_magnitude| max_magnitude.checked_mul(values.len() as i64)).is_some()
 }
 
 #[cfg(test)]
@@ -137,11 +146,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_shows_its_order_is_left_to_the_accumulator() {
-        let stretches = Stretches { rows: vec![0..2, 2..3], groups: vec![0, 1], total: 2 };
+    fn order_sensitive_input_falls_back_to_the_accumulator() {
+        let runs = Runs { rows: vec![0..2, 2..3], groups: vec![0, 1], total_groups: 2 };
         let floats = |values: [f64; 3]| Arc::new(Float64Array::from(values.to_vec())) as ArrayRef;
         let integers = |values: [i64; 3]| Arc::new(Int64Array::from(values.to_vec())) as ArrayRef;
-        for (function, values, is_added) in [
+        for (function, values, is_vectorized) in [
             ("max", floats([1.0, 0.0, 2.0]), true),
             ("max", floats([1.0, f64::NAN, 2.0]), false),
             ("min", floats([0.0, -0.0, 1.0]), false),
@@ -150,7 +159,7 @@ mod tests {
             ("sum", integers([i64::MAX, 1, -1]), false),
             ("max", integers([i64::MAX, 1, -1]), true),
         ] {
-            assert_eq!(stretches.states(function, &values).is_some(), is_added, "{function} of {values:?}");
+            assert_eq!(runs.partial_states(function, &values).is_some(), is_vectorized, "{function} of {values:?}");
         }
     }
 }

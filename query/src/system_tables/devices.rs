@@ -1,5 +1,8 @@
-//! `system.devices`: every device of the database, when it was first and last seen, and how many rows it has over all
-//! tables. It reads them all: on large databases filter by `device_id`, which then reads that device's shard only.
+//! `system.devices`: every device of the database, with its first and last timestamp and its row
+//! count over all tables.
+//!
+//! The view scans all tables. On a large database, filter by `device_id`, so that only that
+//! device's shard is read.
 
 use std::sync::Arc;
 
@@ -14,54 +17,58 @@ use datafusion::logical_expr::{Expr, LogicalPlan, LogicalPlanBuilder, TableType,
 use datafusion::physical_plan::ExecutionPlan;
 use model::schema::TIME_COLUMN;
 
-use crate::scope::Scope;
-use crate::table::{Table, Which};
+use crate::scope::QueryContext;
+use crate::table::{ScanKind, ShardedTable};
 
-/// Each takes a few steps of the plan, whose number is bounded.
+/// Maximum number of tables. Each adds a few nodes to the plan, whose size is limited.
 const MAX_TABLES: usize = 1_200;
 
-/// The tables' devices, put together.
-pub(crate) fn view(scope: &Scope) -> Result<Arc<dyn TableProvider>> {
-    let Some(database) = scope.catalog.database(&scope.database) else { return empty() };
+/// Builds the view that aggregates the devices of all tables.
+pub(crate) fn view(query_ctx: &QueryContext) -> Result<Arc<dyn TableProvider>> {
+    let Some(database) = query_ctx.catalog.database(&query_ctx.database) else { return empty_table() };
     if database.tables.len() > MAX_TABLES {
-        return Ok(Arc::new(TooMany { tables: database.tables.len() }));
+        return Ok(Arc::new(TooManyTables { tables: database.tables.len() }));
     }
-    let named = |name: &str| Expr::Column(Column::new_unqualified(name));
-    let mut all = Vec::new();
+    let column = |name: &str| Expr::Column(Column::new_unqualified(name));
+    let mut inputs = Vec::new();
     for (i, table) in database.tables.values().enumerate() {
         if !table.column(&database.routing_tag).is_some_and(|c| matches!(c.kind, model::ColumnKind::Tag { .. })) {
             continue;
         }
-        let source = provider_as_source(Arc::new(Table::new(database.clone(), table.clone(), Which::Every)));
-        // Each table is counted by itself, in the order in which its rows lie, before they are put together.
-        let one = LogicalPlanBuilder::scan(format!("t{i}"), source, None)?
+        let source = provider_as_source(Arc::new(ShardedTable::new(database.clone(), table.clone(), ScanKind::All)));
+        // Aggregate each table separately, in its storage order, before the union.
+        let per_table = LogicalPlanBuilder::scan(format!("t{i}"), source, None)?
             .aggregate(
-                vec![named(&database.routing_tag).alias("device_id")],
-                vec![min(named(TIME_COLUMN)).alias("first_seen"), max(named(TIME_COLUMN)).alias("last_seen"), count(lit(1)).alias("rows")],
+                vec![column(&database.routing_tag).alias("device_id")],
+                vec![
+                    min(column(TIME_COLUMN)).alias("first_seen"),
+                    max(column(TIME_COLUMN)).alias("last_seen"),
+                    count(lit(1)).alias("rows"),
+                ],
             )?
-            .project(["device_id", "first_seen", "last_seen", "rows"].map(named))?;
-        all.push(Arc::new(one.build()?));
+            .project(["device_id", "first_seen", "last_seen", "rows"].map(column))?;
+        inputs.push(Arc::new(per_table.build()?));
     }
-    let all = match &all[..] {
-        [] => return empty(),
-        [one] => LogicalPlanBuilder::from(one.clone()),
-        _ => LogicalPlanBuilder::from(LogicalPlan::Union(Union::try_new(all)?)),
+    let combined = match &inputs[..] {
+        [] => return empty_table(),
+        [per_table] => LogicalPlanBuilder::from(per_table.clone()),
+        _ => LogicalPlanBuilder::from(LogicalPlan::Union(Union::try_new(inputs)?)),
     };
-    let plan = all
-        .filter(named("device_id").is_not_null())?
+    let plan = combined
+        .filter(column("device_id").is_not_null())?
         .aggregate(
-            vec![named("device_id")],
+            vec![column("device_id")],
             vec![
-                min(named("first_seen")).alias("first_seen"),
-                max(named("last_seen")).alias("last_seen"),
-                sum(named("rows")).alias("rows"),
+                min(column("first_seen")).alias("first_seen"),
+                max(column("last_seen")).alias("last_seen"),
+                sum(column("rows")).alias("rows"),
             ],
         )?
         .build()?;
     Ok(Arc::new(ViewTable::new(plan, None)))
 }
 
-fn columns() -> SchemaRef {
+fn devices_schema() -> SchemaRef {
     let time = DataType::Timestamp(TimeUnit::Nanosecond, None);
     Arc::new(Schema::new(vec![
         Field::new("device_id", DataType::Utf8View, true),
@@ -71,20 +78,21 @@ fn columns() -> SchemaRef {
     ]))
 }
 
-fn empty() -> Result<Arc<dyn TableProvider>> {
-    Ok(Arc::new(MemTable::try_new(columns(), vec![vec![]])?))
+fn empty_table() -> Result<Arc<dyn TableProvider>> {
+    Ok(Arc::new(MemTable::try_new(devices_schema(), vec![vec![]])?))
 }
 
-/// The devices of a database with too many tables: they can be described, not read.
+/// Stands in for the view if the database has too many tables. It has a schema, but scanning it
+/// fails.
 #[derive(Debug)]
-struct TooMany {
+struct TooManyTables {
     tables: usize,
 }
 
 #[async_trait]
-impl TableProvider for TooMany {
+impl TableProvider for TooManyTables {
     fn schema(&self) -> SchemaRef {
-        columns()
+        devices_schema()
     }
 
     fn table_type(&self) -> TableType {
@@ -99,6 +107,6 @@ impl TableProvider for TooMany {
         _limit: Option<usize>,
     ) -> Result<Arc<dyn ExecutionPlan>> {
         let count = self.tables;
-        plan_err!("system.devices counts over all tables of a database, {MAX_TABLES} at most, and this one has {count}: ask its tables")
+        plan_err!("system.devices supports at most {MAX_TABLES} tables per database, but this one has {count}: query the tables directly")
     }
 }

@@ -1,6 +1,7 @@
-//! The `system` schema: what the node knows about itself, as tables, in every database.
+//! The `system` schema: node and cluster state as tables, available in every database.
 //!
-//! Rows are made when a query names the table; who may see one database only sees nothing of the others here either. `devices` is a question over the database's own tables in disguise.
+//! Rows are computed when a query references the table. A client that is restricted to one database
+//! sees nothing about the others. `devices` is a view over the database's own tables.
 
 mod columns;
 mod devices;
@@ -16,94 +17,96 @@ use datafusion::common::{DataFusionError, Result};
 use futures::future::join_all;
 
 use crate::distribute::calls;
-use crate::engine::{Inner, Partial};
+use crate::engine::{EngineState, PartialResults};
 use crate::error::Error;
-use crate::running::Seen;
-use crate::scope::Scope;
-use crate::sources::Node;
+use crate::running::QueryInfo;
+use crate::scope::QueryContext;
+use crate::sources::NodeRow;
 
-/// All of them.
+/// Names of all system tables.
 pub(crate) const NAMES: [&str; 11] =
     ["nodes", "shards", "files", "databases", "tables", "columns", "queries", "moves", "refused_lines", "settings", "devices"];
-/// Those whose rows are made from the catalog.
-pub(crate) const OF_THE_CATALOG: [&str; 4] = ["databases", "tables", "columns", "devices"];
+/// The system tables whose rows are derived from the catalog.
+pub(crate) const CATALOG_TABLES: [&str; 4] = ["databases", "tables", "columns", "devices"];
 
-/// The system table of this name.
-pub(crate) async fn table(name: &str, scope: &Scope, engine: &Inner) -> Result<Option<Arc<dyn TableProvider>>> {
+/// Returns the system table called `name`, if there is one.
+pub(crate) async fn table(name: &str, query_ctx: &QueryContext, engine: &EngineState) -> Result<Option<Arc<dyn TableProvider>>> {
     let columns = match name {
-        "nodes" => columns::nodes(&nodes(engine).await),
+        "nodes" => columns::nodes(&node_rows(engine).await),
         "shards" => {
-            let (nodes, (mut shards, _)) = futures::join!(nodes(engine), engine.cluster.figures());
-            // The others know it as their leader until they have another one.
-            let is_silent = |leader: &String| nodes.iter().any(|node| node.node_id == *leader && matches!(&*node.state, "down" | "gone"));
-            shards.iter_mut().for_each(|shard| shard.leader = shard.leader.take().filter(|leader| !is_silent(leader)));
+            let (nodes, (mut shards, _)) = futures::join!(node_rows(engine), engine.cluster.cluster_shard_stats());
+            // Followers keep reporting a dead leader until they elect a new one.
+            let is_unreachable =
+                |leader: &String| nodes.iter().any(|node| node.node_id == *leader && matches!(&*node.state, "down" | "gone"));
+            shards.iter_mut().for_each(|shard| shard.leader = shard.leader.take().filter(|leader| !is_unreachable(leader)));
             columns::shards(&shards)
         }
         "files" => {
-            let (shards, mut files) = engine.cluster.figures_of_files().await.map_err(|e| Error::from(e).inside())?;
-            // Nobody has told of these: some rows would be none of all.
-            for silent in shards.iter().filter(|shard| shard.applied.is_none()) {
-                let shard = silent.shard;
-                let error = match (scope.partial, silent.stopped.clone()) {
-                    (Partial::Allow, _) => {
-                        scope.leave_out(shard).map_err(Error::inside)?;
+            let (shards, mut files) = engine.cluster.cluster_file_stats().await.map_err(|e| Error::from(e).into_datafusion())?;
+            // No replica reported on these shards, so the listing would be incomplete.
+            for unreported in shards.iter().filter(|shard| shard.applied.is_none()) {
+                let shard = unreported.shard;
+                let error = match (query_ctx.partial, unreported.stopped.clone()) {
+                    (PartialResults::Allow, _) => {
+                        query_ctx.skip_shard(shard).map_err(Error::into_datafusion)?;
                         continue;
                     }
-                    (Partial::Refuse, Some(why)) => cluster::Error::Stopped { what: format!("shard {shard}"), why },
-                    (Partial::Refuse, None) => cluster::Error::NoLeader { shard },
+                    (PartialResults::Reject, Some(reason)) => cluster::Error::Stopped { group: format!("shard {shard}"), reason },
+                    (PartialResults::Reject, None) => cluster::Error::NoLeader { shard },
                 };
-                return Err(Error::from(error).inside());
+                return Err(Error::from(error).into_datafusion());
             }
-            files.retain(|(_, file)| scope.only.is_none() || scope.catalog.table(file.table).is_some());
-            columns::files(&files, &scope.catalog)
+            files.retain(|(_, file)| query_ctx.only_database.is_none() || query_ctx.catalog.table(file.table).is_some());
+            columns::files(&files, &query_ctx.catalog)
         }
-        "databases" => columns::databases(&scope.catalog),
-        "tables" => columns::tables(&scope.catalog),
-        "columns" => columns::columns(&scope.catalog),
+        "databases" => columns::databases(&query_ctx.catalog),
+        "tables" => columns::tables(&query_ctx.catalog),
+        "columns" => columns::columns(&query_ctx.catalog),
         "queries" => {
-            let mut queries = vec![(engine.cluster.this_node().name.clone(), engine.running.seen())];
-            queries.extend(calls::queries(&engine.cluster).await);
-            // Of a database's queries, whoever may see only that sees the words of its own: others may name more in theirs.
-            let hidden = |query: Seen| match scope.only.is_none() || query.is_of(&scope.access) {
+            let mut queries = vec![(engine.cluster.this_node().name.clone(), engine.registry.list())];
+            queries.extend(calls::list_queries(&engine.cluster).await);
+            // A restricted token sees only the text of its own queries, because other queries may
+            // name other databases.
+            let redact = |query: QueryInfo| match query_ctx.only_database.is_none() || query.was_issued_by(&query_ctx.access) {
                 true => query,
-                false => query.without_words(),
+                false => query.redacted(),
             };
             for (_, queries) in &mut queries {
-                let seen = std::mem::take(queries).into_iter().filter(|query| scope.sees(&query.database));
-                *queries = seen.map(hidden).collect();
+                let visible = std::mem::take(queries).into_iter().filter(|query| query_ctx.can_see(&query.database));
+                *queries = visible.map(redact).collect();
             }
             columns::queries(&queries)
         }
         "moves" => {
-            // What was decided a moment ago is in the table.
+            // Refresh, so that recently committed operations are listed.
             if engine.cluster.refresh().await.is_err() {
-                tracing::info!("the moves are shown as this node knew them last: the metadata group has no leader");
+                tracing::info!("metadata group has no leader; listing cached moves");
             }
-            let named = |node| engine.cluster.node(node).map_or_else(|| node.to_string(), |info| info.name);
-            columns::moves(&engine.cluster.moves(), named)
+            let node_name = |node| engine.cluster.node(node).map_or_else(|| node.to_string(), |info| info.name);
+            columns::moves(&engine.cluster.operations(), node_name)
         }
         "refused_lines" => {
-            let mut lines = (engine.sources.refused_lines)();
-            lines.extend(calls::refused_lines(&engine.cluster).await);
-            lines.retain(|line| scope.sees(&line.database));
+            let mut lines = (engine.sources.rejected_lines)();
+            lines.extend(calls::list_rejected_lines(&engine.cluster).await);
+            lines.retain(|line| query_ctx.can_see(&line.database));
             lines.sort_by_key(|line| line.time);
-            columns::refused_lines(&lines)
+            columns::rejected_lines(&lines)
         }
-        // They are the whole node's.
-        "settings" if scope.only.is_some() => columns::settings(&[]),
+        // Settings are node-wide, so restricted tokens see none.
+        "settings" if query_ctx.only_database.is_some() => columns::settings(&[]),
         "settings" => columns::settings(&(engine.sources.settings)()),
-        "devices" => return devices::view(scope).map(Some),
-        "ledger" => return Err(Error::NotYet { what: "the table system.ledger".to_owned() }.inside()),
+        "devices" => return devices::view(query_ctx).map(Some),
+        "ledger" => return Err(Error::NotImplemented { feature: "the table system.ledger".to_owned() }.into_datafusion()),
         _ => return Ok(None),
     };
-    rows(columns).map(|t| Some(Arc::new(t) as Arc<dyn TableProvider>))
+    to_mem_table(columns).map(|t| Some(Arc::new(t) as Arc<dyn TableProvider>))
 }
 
-/// This node as it knows itself, and the others as the cluster knows them. What they are doing is the cluster's to say of all: `down` is
-/// one that does not answer.
-async fn nodes(engine: &Inner) -> Vec<Node> {
+/// Returns the local node's own description and the cluster's description of the others. All states
+/// come from the cluster; `down` means that the node does not respond.
+async fn node_rows(engine: &EngineState) -> Vec<NodeRow> {
     let me = engine.cluster.node_id();
-    let known = listed(engine.cluster.nodes()).into_iter().map(|node| async move {
+    let with_states = without_replaced_nodes(engine.cluster.nodes()).into_iter().map(|node| async move {
         let state = match node.state {
             NodeState::Gone => "gone",
             _ if !engine.cluster.is_alive(node.id).await => "down",
@@ -112,12 +115,12 @@ async fn nodes(engine: &Inner) -> Vec<Node> {
         };
         (node, state.to_owned())
     });
-    let (own, others): (Vec<_>, Vec<_>) = join_all(known).await.into_iter().partition(|(node, _)| node.id == me);
+    let (own, others): (Vec<_>, Vec<_>) = join_all(with_states).await.into_iter().partition(|(node, _)| node.id == me);
     let mut nodes = (engine.sources.nodes)();
     for (this, (_, state)) in nodes.iter_mut().zip(own) {
         this.state = state;
     }
-    nodes.extend(others.into_iter().map(|(node, state)| Node {
+    nodes.extend(others.into_iter().map(|(node, state)| NodeRow {
         node_id: node.name,
         roles: node.roles.to_string(),
         http: node.http,
@@ -130,14 +133,15 @@ async fn nodes(engine: &Inner) -> Vec<Node> {
     nodes
 }
 
-/// Without those whose name another has taken, on an empty disk perhaps: people, and shards' leaders, go by names.
-fn listed(nodes: Vec<NodeInfo>) -> Vec<NodeInfo> {
-    let taken: BTreeSet<String> = nodes.iter().filter(|node| node.state != NodeState::Gone).map(|node| node.name.clone()).collect();
-    nodes.into_iter().filter(|node| node.state != NodeState::Gone || !taken.contains(&node.name)).collect()
+/// Omits removed nodes whose name has been reused, for example by a replacement with an empty disk.
+/// Users and the `leader` column identify nodes by name.
+fn without_replaced_nodes(nodes: Vec<NodeInfo>) -> Vec<NodeInfo> {
+    let names_in_use: BTreeSet<String> = nodes.iter().filter(|node| node.state != NodeState::Gone).map(|node| node.name.clone()).collect();
+    nodes.into_iter().filter(|node| node.state != NodeState::Gone || !names_in_use.contains(&node.name)).collect()
 }
 
-/// A table of columns that are at hand.
-fn rows(columns: Vec<(&'static str, ArrayRef)>) -> Result<MemTable> {
+/// Builds an in-memory table from `columns`.
+fn to_mem_table(columns: Vec<(&'static str, ArrayRef)>) -> Result<MemTable> {
     let fields: Vec<Field> = columns.iter().map(|(name, column)| Field::new(*name, column.data_type().clone(), true)).collect();
     let schema = Arc::new(Schema::new(fields));
     let arrays = columns.into_iter().map(|(_, column)| column).collect();
@@ -153,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lost_node_is_not_listed_beside_the_one_that_has_its_name() {
+    fn removed_node_is_hidden_once_its_name_is_reused() {
         let node = |(id, name, state): (u64, &str, NodeState)| NodeInfo {
             id: NodeId(id),
             name: name.to_owned(),
@@ -164,10 +168,10 @@ mod tests {
             started: None,
             version: String::new(),
             state,
-            given_up: state == NodeState::Gone,
+            is_removed: state == NodeState::Gone,
         };
         let nodes = [(1, "n1", NodeState::Gone), (2, "n2", NodeState::Gone), (3, "n1", NodeState::Draining), (4, "n3", NodeState::Active)];
-        let ids: Vec<u64> = listed(nodes.map(node).into()).into_iter().map(|node| node.id.0).collect();
+        let ids: Vec<u64> = without_replaced_nodes(nodes.map(node).into()).into_iter().map(|node| node.id.0).collect();
         assert_eq!(ids, [2, 3, 4]);
     }
 }

@@ -1,7 +1,9 @@
-//! Expressions that each copy a large value for every row of a batch.
+//! Cancellation and memory checks between expressions that copy a large value for every row.
 //!
-//! Each gives no more than a batch may take, but a step computes all of them before it gives one: a hundred casts to 16 kB are 13 GB. Where a plan
-//! has more than a few, each goes through a function that asks whether the query may go on. So does a text that rows share before a cast copies it.
+//! Each expression stays within the batch size limit, but an operator evaluates all of them before
+//! it emits a batch: a hundred casts to a 16 kB type take 13 GB. If a plan has more than a few such
+//! expressions, each is wrapped in a function that checks whether the query may continue. A string
+//! view is also checked before a cast materializes it.
 
 use datafusion::arrow::datatypes::DataType;
 use datafusion::common::tree_node::{Transformed, TreeNode, TreeNodeRecursion};
@@ -11,85 +13,88 @@ use datafusion::logical_expr::expr::{Cast, TryCast};
 use datafusion::logical_expr::utils::merge_schema;
 use datafusion::logical_expr::{ColumnarValue, Expr, ExprSchemable, LogicalPlan};
 
-use super::MAX_WHOLE_BYTES;
-use super::bytes::{is_copied, is_shared, shared_texts};
-use crate::expressions::changed;
-use crate::functions::unchanged::Unchanged;
+use super::MAX_UNSPLITTABLE_BYTES;
+use super::bytes::{is_copied_type, is_view_type, view_data_bytes};
+use crate::expressions::rewrite_node_exprs;
+use crate::functions::unchanged::IdentityFunction;
 use crate::stop;
 
-/// Such expressions of a plan that need not ask.
-const FEW: usize = 4;
+/// Maximum number of copying expressions in a plan that needs no checks.
+const MAX_UNCHECKED_COPIES: usize = 4;
 
-/// Gives a session the function.
+/// Registers the check function.
 pub(crate) fn register(session: &mut SessionState) {
-    Afforded.register(session);
+    BudgetCheck.register(session);
 }
 
-/// The plan, once it is optimised, with expressions that ask.
-pub(crate) fn afforded(plan: LogicalPlan) -> Result<LogicalPlan> {
-    let (mut copying, mut unsharing) = (0, false);
-    plan.apply(|step| {
-        let schema = merge_schema(&step.inputs());
-        step.apply_expressions(|expression| {
-            expression.apply(|part| {
-                copying += usize::from(copies(part, &schema));
-                unsharing |= unshares(part, &schema);
+/// Inserts the checks into an optimized plan.
+pub(crate) fn insert_budget_checks(plan: LogicalPlan) -> Result<LogicalPlan> {
+    let (mut copy_count, mut has_materializing_cast) = (0, false);
+    plan.apply(|plan_node| {
+        let schema = merge_schema(&plan_node.inputs());
+        plan_node.apply_expressions(|expression| {
+            expression.apply(|sub_expr| {
+                copy_count += usize::from(copies_large_values(sub_expr, &schema));
+                has_materializing_cast |= materializes_views(sub_expr, &schema);
                 Ok(TreeNodeRecursion::Continue)
             })
         })?;
         Ok(TreeNodeRecursion::Continue)
     })?;
-    if copying <= FEW && !unsharing {
+    if copy_count <= MAX_UNCHECKED_COPIES && !has_materializing_cast {
         return Ok(plan);
     }
-    let plan = plan.transform_up(|step| {
-        // What a scan is told is only looked at.
-        if step.inputs().is_empty() {
-            return Ok(Transformed::no(step));
+    let plan = plan.transform_up(|plan_node| {
+        // The filters of a scan are only analyzed, never evaluated.
+        if plan_node.inputs().is_empty() {
+            return Ok(Transformed::no(plan_node));
         }
-        let schema = merge_schema(&step.inputs());
-        changed(step, |expression| asking(expression, &schema, copying > FEW, false))
+        let schema = merge_schema(&plan_node.inputs());
+        rewrite_node_exprs(plan_node, |expression| wrap_expr(expression, &schema, copy_count > MAX_UNCHECKED_COPIES, false))
     })?;
     Ok(plan.data)
 }
 
-/// `is_followed`: another that copies is computed of it next, and asks then. So a chain of them does not become twice as deep.
-fn asking(part: Expr, schema: &DFSchema, are_many: bool, is_followed: bool) -> Result<Transformed<Expr>> {
-    let (copies, unshares) = (copies(&part, schema), unshares(&part, schema));
+/// Inserts checks into an expression. `is_checked_by_parent` means that the parent also copies and
+/// is checked next, which keeps a chain from doubling in depth.
+fn wrap_expr(sub_expr: Expr, schema: &DFSchema, check_all: bool, is_checked_by_parent: bool) -> Result<Transformed<Expr>> {
+    let (is_copy, is_materializing) = (copies_large_values(&sub_expr, schema), materializes_views(&sub_expr, schema));
     let mut is_first = true;
-    let part = part.map_children(|within| {
-        let within = asking(within, schema, are_many, std::mem::take(&mut is_first) && copies)?;
-        Ok(if unshares { Transformed::yes(Afforded.of(within.data)) } else { within })
+    let sub_expr = sub_expr.map_children(|child| {
+        let child = wrap_expr(child, schema, check_all, std::mem::take(&mut is_first) && is_copy)?;
+        Ok(if is_materializing { Transformed::yes(BudgetCheck.wrap(child.data)) } else { child })
     })?;
-    Ok(if are_many && copies && !is_followed { Transformed::yes(Afforded.of(part.data)) } else { part })
+    Ok(if check_all && is_copy && !is_checked_by_parent { Transformed::yes(BudgetCheck.wrap(sub_expr.data)) } else { sub_expr })
 }
 
-/// Whether it computes values of its own that may be large.
-fn copies(part: &Expr, schema: &DFSchema) -> bool {
-    let is_large = |kind: DataType| is_copied(&kind) || (is_shared(&kind) && matches!(part, Expr::ScalarFunction(_)));
-    matches!(part, Expr::Cast(_) | Expr::TryCast(_) | Expr::Case(_) | Expr::ScalarFunction(_) | Expr::HigherOrderFunction(_))
-        && part.get_type(schema).is_ok_and(is_large)
+/// Returns whether an expression allocates new values that may be large.
+fn copies_large_values(sub_expr: &Expr, schema: &DFSchema) -> bool {
+    let is_large =
+        |data_type: DataType| is_copied_type(&data_type) || (is_view_type(&data_type) && matches!(sub_expr, Expr::ScalarFunction(_)));
+    matches!(sub_expr, Expr::Cast(_) | Expr::TryCast(_) | Expr::Case(_) | Expr::ScalarFunction(_) | Expr::HigherOrderFunction(_))
+        && sub_expr.get_type(schema).is_ok_and(is_large)
 }
 
-/// Whether it makes a copy for each row of a text that they may share.
-fn unshares(part: &Expr, schema: &DFSchema) -> bool {
-    let (Expr::Cast(Cast { expr, field }) | Expr::TryCast(TryCast { expr, field })) = part else { return false };
-    is_copied(field.data_type()) && expr.get_type(schema).is_ok_and(|kind| is_shared(&kind))
+/// Returns whether an expression is a cast that copies shared view data for each row.
+fn materializes_views(sub_expr: &Expr, schema: &DFSchema) -> bool {
+    let (Expr::Cast(Cast { expr, field }) | Expr::TryCast(TryCast { expr, field })) = sub_expr else { return false };
+    is_copied_type(field.data_type()) && expr.get_type(schema).is_ok_and(|data_type| is_view_type(&data_type))
 }
 
-/// Gives what it gets, if the query may go on and that may be copied.
+/// Identity function that fails if the query is cancelled or its argument is too large to
+/// materialize.
 #[derive(Debug, PartialEq, Eq, Hash)]
-struct Afforded;
+struct BudgetCheck;
 
-impl Unchanged for Afforded {
-    const NAME: &str = "alluvium.afforded";
+impl IdentityFunction for BudgetCheck {
+    const NAME: &str = "alluvium.check_budget";
 
-    fn look(&self, values: &ColumnarValue) -> Result<()> {
+    fn inspect(&self, values: &ColumnarValue) -> Result<()> {
         stop::check_current()?;
         let ColumnarValue::Array(values) = values else { return Ok(()) };
-        match shared_texts(values) {
-            ..=MAX_WHOLE_BYTES => Ok(()),
-            bytes => resources_err!("the texts of one batch would take {bytes} bytes, the limit is {MAX_WHOLE_BYTES}"),
+        match view_data_bytes(values) {
+            ..=MAX_UNSPLITTABLE_BYTES => Ok(()),
+            bytes => resources_err!("the strings of one batch would take {bytes} bytes, the limit is {MAX_UNSPLITTABLE_BYTES}"),
         }
     }
 }

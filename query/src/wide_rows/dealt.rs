@@ -1,7 +1,8 @@
-//! The batches of a scan with texts are dealt out to threads, and filtered, as they are.
+//! Prevents repartitioning and filtering from coalescing the batches of a scan with string fields.
 //!
-//! Storage bounds them in bytes. DataFusion would put them together again until they have so many rows: half a gigabyte, of texts of 64 KiB
-//! (datafusion-physical-plan 55.2, `LimitedBatchCoalescer`).
+//! Storage limits these batches by size in bytes. DataFusion would coalesce them up to a row count,
+//! which is half a gigabyte for 64 KiB strings (datafusion-physical-plan 55.2,
+//! `LimitedBatchCoalescer`).
 
 use std::sync::Arc;
 
@@ -13,61 +14,66 @@ use datafusion::physical_plan::repartition::RepartitionExec;
 use datafusion::physical_plan::{ExecutionPlan, Partitioning};
 use model::{ColumnKind, ColumnType};
 
-use super::trimmed;
-use super::watched::{Run, Watch, mapped, watched};
+use super::compact_batch;
+use super::watched::{BatchInspector, PartitionExecution, inspect_output, map_batches};
 use crate::shard_scan::ShardScanExec;
 
-/// What a filter leaves is put together up to so many rows; larger batches pass whole.
-const FEW_ROWS: usize = 64;
+/// Row count up to which a filter coalesces its output. Larger batches pass through unchanged.
+const FILTER_BATCH_ROWS: usize = 64;
 
-/// The step, bounded if it does one of these.
-pub(super) fn bounded(step: Arc<dyn ExecutionPlan>) -> Result<Arc<dyn ExecutionPlan>> {
-    Ok(match step.downcast_ref::<FilterExec>() {
-        Some(filter) if gives_scanned_texts(filter.input()) => {
-            watched(Arc::new(filter.with_batch_size(FEW_ROWS.min(filter.batch_size()))?), Left)
+/// Applies the limits if the operator is a filter or a round-robin repartition over such a scan.
+pub(super) fn limit_operator(operator: Arc<dyn ExecutionPlan>) -> Result<Arc<dyn ExecutionPlan>> {
+    Ok(match operator.downcast_ref::<FilterExec>() {
+        Some(filter) if emits_scanned_strings(filter.input()) => {
+            inspect_output(Arc::new(filter.with_batch_size(FILTER_BATCH_ROWS.min(filter.batch_size()))?), CompactFilterOutput)
         }
-        _ if deals(&step) && gives_scanned_texts(&step) => watched(step, AsTheyAre),
-        _ => step,
+        _ if is_round_robin(&operator) && emits_scanned_strings(&operator) => inspect_output(operator, DisableCoalescing),
+        _ => operator,
     })
 }
 
-fn deals(step: &Arc<dyn ExecutionPlan>) -> bool {
-    step.downcast_ref::<RepartitionExec>()
-        .is_some_and(|deals| matches!(deals.partitioning(), Partitioning::RoundRobinBatch(_)) && !deals.preserve_order())
+fn is_round_robin(operator: &Arc<dyn ExecutionPlan>) -> bool {
+    operator
+        .downcast_ref::<RepartitionExec>()
+        .is_some_and(|repartition| matches!(repartition.partitioning(), Partitioning::RoundRobinBatch(_)) && !repartition.preserve_order())
 }
 
-/// Whether its batches are those of a scan that reads a field of texts.
-fn gives_scanned_texts(step: &Arc<dyn ExecutionPlan>) -> bool {
-    let Some(scan) = step.downcast_ref::<ShardScanExec>() else {
-        return (deals(step) || step.is::<CooperativeExec>()) && gives_scanned_texts(step.children()[0]);
+/// Returns whether an operator emits the unchanged batches of a scan that reads a string field.
+fn emits_scanned_strings(operator: &Arc<dyn ExecutionPlan>) -> bool {
+    let Some(scan) = operator.downcast_ref::<ShardScanExec>() else {
+        return (is_round_robin(operator) || operator.is::<CooperativeExec>()) && emits_scanned_strings(operator.children()[0]);
     };
-    let table = &scan.parts().request.table;
-    step.schema()
+    let table = &scan.config().request.table;
+    operator
+        .schema()
         .fields()
         .iter()
         .filter_map(|field| table.column(field.name()))
         .any(|column| column.kind == ColumnKind::Field(ColumnType::Str))
 }
 
-/// The rows that a filter has left: whoever keeps them would keep the texts of all others too.
+/// Compacts the output of a filter, which would otherwise retain the strings of the rows it
+/// removed.
 #[derive(Debug)]
-struct Left;
+struct CompactFilterOutput;
 
-impl Watch for Left {
-    fn rows(&self, run: Run<'_>) -> Result<SendableRecordBatchStream> {
-        Ok(mapped(run.begin()?, |batch| Ok(trimmed(batch))))
+impl BatchInspector for CompactFilterOutput {
+    fn execute(&self, execution: PartitionExecution<'_>) -> Result<SendableRecordBatchStream> {
+        Ok(map_batches(execution.execute()?, |batch| Ok(compact_batch(batch))))
     }
 }
 
-/// Tells the step that one row is a full batch, and it passes larger ones on whole. A scan asks neither for that nor for functions.
+/// Runs the operator with a batch size of one, so that it forwards batches without coalescing. The
+/// scan below needs neither the batch size nor the function registry.
 #[derive(Debug)]
-struct AsTheyAre;
+struct DisableCoalescing;
 
-impl Watch for AsTheyAre {
-    fn rows(&self, mut run: Run<'_>) -> Result<SendableRecordBatchStream> {
-        let config = run.context.session_config().clone().with_batch_size(1);
+impl BatchInspector for DisableCoalescing {
+    fn execute(&self, mut execution: PartitionExecution<'_>) -> Result<SendableRecordBatchStream> {
+        let config = execution.context.session_config().clone().with_batch_size(1);
         let (scalar, higher, aggregate, window) = Default::default();
-        run.context = Arc::new(TaskContext::new(None, String::new(), config, scalar, higher, aggregate, window, run.context.runtime_env()));
-        run.begin()
+        execution.context =
+            Arc::new(TaskContext::new(None, String::new(), config, scalar, higher, aggregate, window, execution.context.runtime_env()));
+        execution.execute()
     }
 }

@@ -1,4 +1,5 @@
-//! Aggregates, which may keep a copy of each row that they get and tell the memory pool later or never.
+//! Limits the input batches of aggregates, which may retain a copy of each row and report it to the
+//! memory pool late or never.
 
 use std::sync::Arc;
 
@@ -7,38 +8,40 @@ use datafusion::execution::SendableRecordBatchStream;
 use datafusion::physical_plan::ExecutionPlan;
 use datafusion::physical_plan::aggregates::AggregateExec;
 
-use super::pieces;
-use super::watched::{Run, Watch, sliced, with_inputs};
+use super::split_batch;
+use super::watched::{BatchInspector, PartitionExecution, inspect_inputs, slice_batch};
 
-/// Sets of groups that a whole batch may go into: CUBE has thousands.
-const SETS_AT_ONCE: usize = 8;
+/// Maximum number of grouping sets for a full-size batch. `CUBE` can produce thousands.
+const MAX_SETS_PER_FULL_BATCH: usize = 8;
 
-/// The step, bounded if it is an aggregate.
-pub(super) fn bounded(step: Arc<dyn ExecutionPlan>) -> Result<Arc<dyn ExecutionPlan>> {
-    match step.downcast_ref::<AggregateExec>().map(|groups| groups.group_expr().groups().len()) {
-        None => Ok(step),
-        Some(..=SETS_AT_ONCE) => with_inputs(step, Kept),
-        Some(sets) => with_inputs(with_inputs(step, InSets(sets))?, Kept),
+/// Applies the limits if the operator is an aggregate.
+pub(super) fn limit_operator(operator: Arc<dyn ExecutionPlan>) -> Result<Arc<dyn ExecutionPlan>> {
+    match operator.downcast_ref::<AggregateExec>().map(|aggregate| aggregate.group_expr().groups().len()) {
+        None => Ok(operator),
+        Some(..=MAX_SETS_PER_FULL_BATCH) => inspect_inputs(operator, SplitLargeBatches),
+        Some(sets) => inspect_inputs(inspect_inputs(operator, SplitForGroupingSets(sets))?, SplitLargeBatches),
     }
 }
 
-/// Rows of which a copy may be kept, untold: few come at once, and before more do the query must be allowed to go on.
+/// Splits input that may be copied without accounting into small batches, and checks for
+/// cancellation before each.
 #[derive(Debug)]
-pub(super) struct Kept;
+pub(super) struct SplitLargeBatches;
 
-impl Watch for Kept {
-    fn rows(&self, run: Run<'_>) -> Result<SendableRecordBatchStream> {
-        run.passed(|batch| Ok(pieces(batch)))
+impl BatchInspector for SplitLargeBatches {
+    fn execute(&self, execution: PartitionExecution<'_>) -> Result<SendableRecordBatchStream> {
+        execution.execute_with(|batch| Ok(split_batch(batch)))
     }
 }
 
-/// Rows of which each is kept in so many sets of groups.
+/// Shrinks input batches in proportion to the number of grouping sets, since each row is added to
+/// every set.
 #[derive(Debug)]
-struct InSets(usize);
+struct SplitForGroupingSets(usize);
 
-impl Watch for InSets {
-    fn rows(&self, run: Run<'_>) -> Result<SendableRecordBatchStream> {
-        let rows = (SETS_AT_ONCE * run.batch_rows() / self.0).clamp(1, run.batch_rows());
-        run.passed(move |batch| Ok(sliced(&batch, rows)))
+impl BatchInspector for SplitForGroupingSets {
+    fn execute(&self, execution: PartitionExecution<'_>) -> Result<SendableRecordBatchStream> {
+        let rows = (MAX_SETS_PER_FULL_BATCH * execution.batch_rows() / self.0).clamp(1, execution.batch_rows());
+        execution.execute_with(move |batch| Ok(slice_batch(&batch, rows)))
     }
 }

@@ -1,4 +1,4 @@
-//! Steps that repeat a row beside many others: joins and UNNEST.
+//! Limits for operators that repeat a row many times: joins and `UNNEST`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,100 +12,108 @@ use datafusion::physical_plan::joins::{CrossJoinExec, HashJoinExec, NestedLoopJo
 use datafusion::physical_plan::unnest::UnnestExec;
 use datafusion::physical_plan::{ChildrenPropertiesMode, ExecutionPlan, ReplaceChildrenOptions};
 
-use super::bytes::{Bytes, copies};
-use super::watched::{Run, Watch, sliced, watched, with_inputs};
-use super::{MAX_WHOLE_BYTES, fits};
+use super::bytes::{CopySize, has_copied_columns};
+use super::watched::{BatchInspector, PartitionExecution, inspect_inputs, inspect_output, slice_batch};
+use super::{MAX_UNSPLITTABLE_BYTES, check_row_size};
 use crate::error::Error;
 
-/// The step, bounded if it is one of these.
-pub(super) fn bounded(step: Arc<dyn ExecutionPlan>) -> Result<Arc<dyn ExecutionPlan>> {
-    if let Some(unnest) = step.downcast_ref::<UnnestExec>() {
-        let lists = unnest.list_column_indices().iter().map(|list| list.index_in_input_schema).collect();
-        return with_inputs(step, Beside { lists });
+/// Applies the limits if the operator is a join or `UNNEST`.
+pub(super) fn limit_operator(operator: Arc<dyn ExecutionPlan>) -> Result<Arc<dyn ExecutionPlan>> {
+    if let Some(unnest) = operator.downcast_ref::<UnnestExec>() {
+        let list_columns = unnest.list_column_indices().iter().map(|list| list.index_in_input_schema).collect();
+        return inspect_inputs(operator, UnnestInputCheck { list_columns });
     }
-    let joins = step.is::<HashJoinExec>()
-        || step.is::<NestedLoopJoinExec>()
-        || step.is::<CrossJoinExec>()
-        || step.is::<SortMergeJoinExec>()
-        || step.is::<PiecewiseMergeJoinExec>();
-    let step = if step.is::<NestedLoopJoinExec>() { with_left_once(step)? } else { step };
-    match joins && step.children().into_iter().any(|input| copies(&input.schema())) {
-        true => with_inputs(step, Repeated),
-        false => Ok(step),
+    let is_join = operator.is::<HashJoinExec>()
+        || operator.is::<NestedLoopJoinExec>()
+        || operator.is::<CrossJoinExec>()
+        || operator.is::<SortMergeJoinExec>()
+        || operator.is::<PiecewiseMergeJoinExec>();
+    let operator = if operator.is::<NestedLoopJoinExec>() { forbid_left_reexecution(operator)? } else { operator };
+    match is_join && operator.children().into_iter().any(|input| has_copied_columns(&input.schema())) {
+        true => inspect_inputs(operator, JoinInputCheck),
+        false => Ok(operator),
     }
 }
 
-/// Rows of which each may be repeated in a whole batch.
+/// Checks that any input row can be repeated for a full batch within the size limit.
 #[derive(Debug)]
-struct Repeated;
+struct JoinInputCheck;
 
-impl Watch for Repeated {
-    fn rows(&self, run: Run<'_>) -> Result<SendableRecordBatchStream> {
-        let batch_rows = run.batch_rows();
-        run.passed(move |batch| fits(Bytes::of_rows(&batch).widest, batch_rows).map(|()| sliced(&batch, batch_rows)))
-    }
-}
-
-/// Rows of which each is repeated beside every value of its lists, which are these columns.
-#[derive(Debug)]
-struct Beside {
-    lists: Arc<[usize]>,
-}
-
-impl Watch for Beside {
-    fn rows(&self, run: Run<'_>) -> Result<SendableRecordBatchStream> {
-        let (lists, batch_rows) = (self.lists.clone(), run.batch_rows());
-        run.passed(move |batch| {
-            let others = batch.columns().iter().enumerate().filter(|(i, _)| !lists.contains(i)).map(|(_, column)| column);
-            let beside = Bytes::of_each(others).widest;
-            fits(beside, batch_rows)?;
-            // The values of one list come at once.
-            let longest = lists.iter().map(|i| longest_list(batch.column(*i))).max().unwrap_or(0);
-            if beside.saturating_mul(longest) > MAX_WHOLE_BYTES {
-                let message = format!("{beside} bytes stand beside a list of {longest} values that are to become rows");
-                return Err(Error::OverMemory { message });
-            }
-            Ok(sliced(&batch, batch_rows))
+impl BatchInspector for JoinInputCheck {
+    fn execute(&self, execution: PartitionExecution<'_>) -> Result<SendableRecordBatchStream> {
+        let batch_rows = execution.batch_rows();
+        execution.execute_with(move |batch| {
+            check_row_size(CopySize::of_batch(&batch).max_row, batch_rows).map(|()| slice_batch(&batch, batch_rows))
         })
     }
 }
 
-/// Values of the longest list; where lists are in lists, of all.
-fn longest_list(lists: &dyn Array) -> usize {
+/// Checks that each input row can be repeated for every element of its lists. `list_columns` are
+/// the columns being unnested.
+#[derive(Debug)]
+struct UnnestInputCheck {
+    list_columns: Arc<[usize]>,
+}
+
+impl BatchInspector for UnnestInputCheck {
+    fn execute(&self, execution: PartitionExecution<'_>) -> Result<SendableRecordBatchStream> {
+        let (list_columns, batch_rows) = (self.list_columns.clone(), execution.batch_rows());
+        execution.execute_with(move |batch| {
+            let others = batch.columns().iter().enumerate().filter(|(i, _)| !list_columns.contains(i)).map(|(_, column)| column);
+            let repeated_bytes = CopySize::of_columns(others).max_row;
+            check_row_size(repeated_bytes, batch_rows)?;
+            // All elements of one list are emitted in a single batch.
+            let longest = list_columns.iter().map(|i| max_list_len(batch.column(*i))).max().unwrap_or(0);
+            if repeated_bytes.saturating_mul(longest) > MAX_UNSPLITTABLE_BYTES {
+                let message = format!("UNNEST would repeat {repeated_bytes} bytes for each of {longest} list elements");
+                return Err(Error::MemoryLimitExceeded { message });
+            }
+            Ok(slice_batch(&batch, batch_rows))
+        })
+    }
+}
+
+/// Returns the length of the longest list. For nested lists, estimates the total number of
+/// elements.
+fn max_list_len(lists: &dyn Array) -> usize {
     match lists.data_type() {
         DataType::List(field) if !field.data_type().is_nested() => {
-            let lengths = length(lists).expect("a list has a length");
+            let lengths = length(lists).expect("the array is a list");
             lengths.as_primitive::<Int32Type>().iter().flatten().max().unwrap_or(0) as usize
         }
-        kind if kind.is_nested() => Bytes::of(lists).all / size_of::<u64>(),
+        data_type if data_type.is_nested() => CopySize::of_array(lists).total / size_of::<u64>(),
         _ => 0,
     }
 }
 
-/// Where its left side does not fit into memory, a nested loop join runs that a second time to spill it. Most steps cannot run twice, and an outer join
-/// then takes rows for unmatched that another partition has matched (datafusion-physical-plan 55.2, `SpillState`). It is over the bound instead.
-fn with_left_once(join: Arc<dyn ExecutionPlan>) -> Result<Arc<dyn ExecutionPlan>> {
+/// Prevents a nested loop join from executing its left input twice, and fails with a memory error
+/// instead.
+///
+/// The join re-executes that input in order to spill it when it does not fit in memory. Most
+/// operators cannot run twice, and an outer join then reports rows as unmatched that another
+/// partition has matched (datafusion-physical-plan 55.2, `SpillState`).
+fn forbid_left_reexecution(join: Arc<dyn ExecutionPlan>) -> Result<Arc<dyn ExecutionPlan>> {
     let mut inputs: Vec<_> = join.children().into_iter().cloned().collect();
-    inputs[0] = watched(inputs[0].clone(), Once::default());
+    inputs[0] = inspect_output(inputs[0].clone(), ExecuteOnce::default());
     join.replace_children(inputs, ReplaceChildrenOptions::new(ChildrenPropertiesMode::Keep))
 }
 
-/// Rows that may be asked for once.
+/// Allows the input to be executed only once.
 #[derive(Debug, Default)]
-struct Once {
-    was_asked: AtomicBool,
+struct ExecuteOnce {
+    was_executed: AtomicBool,
 }
 
-impl Watch for Once {
-    fn rows(&self, run: Run<'_>) -> Result<SendableRecordBatchStream> {
-        if self.was_asked.swap(true, Ordering::Relaxed) {
-            let message = "one side of a join without an equality must fit into it: join by =, or filter that side".to_owned();
-            return Err(run.scope.fail(Error::OverMemory { message }));
+impl BatchInspector for ExecuteOnce {
+    fn execute(&self, execution: PartitionExecution<'_>) -> Result<SendableRecordBatchStream> {
+        if self.was_executed.swap(true, Ordering::Relaxed) {
+            let message = "one side of a join without an equality condition must fit in memory; join on = or filter that side".to_owned();
+            return Err(execution.query_ctx.wrap_error(Error::MemoryLimitExceeded { message }));
         }
-        run.passed(|batch| Ok(vec![batch]))
+        execution.execute_with(|batch| Ok(vec![batch]))
     }
 
-    fn anew(&self) -> Option<Arc<dyn Watch>> {
-        Some(Arc::new(Once::default()))
+    fn reset(&self) -> Option<Arc<dyn BatchInspector>> {
+        Some(Arc::new(ExecuteOnce::default()))
     }
 }

@@ -1,18 +1,22 @@
-//! Keeps one large value from being repeated until memory ends.
+//! Limits on batch size in bytes, so that repeating one large value cannot exhaust memory.
 //!
-//! DataFusion's steps give batches of so many rows, whatever a row takes: a list of 160 kB beside 8,192 rows is a batch of a
-//! gigabyte, for which no memory pool is asked. [`bounded`] looks at the rows that go into steps which repeat them (joins,
-//! UNNEST, window functions) and at constants. Where a batch might become too large the query fails with
-//! [`Error::Wide`] and begins anew with fewer rows in each; once it has answered some it cannot any more. Numbers, times and the texts of tables
-//! are never too wide: those that repeat such a text share it, and aggregates, which may copy it, get few such rows at once.
+//! DataFusion sizes batches by row count only. A 160 kB list joined with 8,192 rows makes a batch
+//! of over a gigabyte that the memory pool never sees. [`apply_batch_limits`] checks constants and
+//! the inputs of operators that repeat rows: joins, `UNNEST` and window functions. If a batch could
+//! become too large, the query fails with [`Error::RowTooWide`] and is retried with a smaller batch
+//! size, provided that it has not returned any rows yet.
 //!
-//! | file | answers |
+//! Numbers, timestamps and stored strings never trigger this. Repeated string views share their
+//! data, and aggregates, which may copy them, receive few such rows at a time.
+//!
+//! | Module | Contents |
 //! |---|---|
-//! | `watched` | how the rows between two steps are looked at |
-//! | `dealt`, `joins`, `groups`, `sorts`, `windows` | what they are looked at for, by the step that gets them |
-//! | `texts` | where texts wait while a window does not need them |
-//! | `calls` | what many expressions may take of one batch together |
-//! | `bytes`, `trim` | what rows take, and how they take no more than that |
+//! | `inspect_exec` | The wrapper that intercepts batches between two operators |
+//! | `repartition`, `joins`, `aggregates`, `sorts`, `windows` | The checks for each kind of operator |
+//! | `window_strings` | Routing of unused string columns around a window operator |
+//!
+//! Size estimates and batch compaction are in `arrow_util`; checks between expressions are in
+//! `functions::call_budget`.
 
 mod bytes;
 pub(crate) mod calls;
@@ -37,92 +41,102 @@ use datafusion::physical_expr::expressions::Literal;
 use datafusion::physical_plan::ExecutionPlan;
 use datafusion_distributed::NetworkBoundaryExt;
 
-use self::bytes::{Bytes, is_copied, shared_texts};
-use self::watched::{Run, Watch, watched};
+use self::bytes::{CopySize, is_copied_type, view_data_bytes};
+use self::watched::{BatchInspector, PartitionExecution, inspect_output};
 use crate::error::Error;
-use crate::memory::heap::Payer;
+use crate::memory::heap::MemoryAccount;
 
-pub(crate) use self::trim::trimmed;
+pub(crate) use self::trim::compact_batch;
 
-/// Bytes that a batch between two steps may take.
+/// Maximum size of a batch between two operators.
 const MAX_BATCH_BYTES: usize = 128 << 20;
-/// Bytes of the batches with which a query begins anew: rows that come later may be wider.
-const AIM_BYTES: usize = 16 << 20;
-/// Bytes that a step may give which cannot give less at once.
-const MAX_WHOLE_BYTES: usize = 512 << 20;
-/// Bytes of an answer's rows that are written at once.
-const WRITTEN_BYTES: usize = 16 << 20;
+/// Target batch size when a query is retried. It is well below the maximum, because later rows may
+/// be wider.
+const TARGET_BATCH_BYTES: usize = 16 << 20;
+/// Maximum size of operator output that cannot be split into smaller batches.
+const MAX_UNSPLITTABLE_BYTES: usize = 512 << 20;
+/// Maximum size of the rows that are serialized or copied at once.
+const MAX_CHUNK_BYTES: usize = 16 << 20;
 
-/// The plan with steps that repeat no more than they may, in batches of so many rows, and with [an account](crate::memory::heap) of all that it holds.
-pub(crate) fn bounded(plan: Arc<dyn ExecutionPlan>, batch_rows: usize, pool: &Arc<dyn MemoryPool>) -> Result<Arc<dyn ExecutionPlan>> {
-    // What is beyond a network boundary runs elsewhere, and is bounded there.
-    let until_boundary = |step: Arc<dyn ExecutionPlan>| {
-        let on = if step.is_network_boundary() { TreeNodeRecursion::Jump } else { TreeNodeRecursion::Continue };
-        Ok(Transformed::new(step, false, on))
+/// Adds size checks for batches of `batch_rows` rows to a plan, and charges all its allocations to
+/// [one memory account](crate::runtime::memory::accounting).
+pub(crate) fn apply_batch_limits(
+    plan: Arc<dyn ExecutionPlan>,
+    batch_rows: usize,
+    pool: &Arc<dyn MemoryPool>,
+) -> Result<Arc<dyn ExecutionPlan>> {
+    // Operators beyond a network boundary run on another node, which applies its own limits.
+    let stop_at_boundary = |operator: Arc<dyn ExecutionPlan>| {
+        let recursion = if operator.is_network_boundary() { TreeNodeRecursion::Jump } else { TreeNodeRecursion::Continue };
+        Ok(Transformed::new(operator, false, recursion))
     };
-    let plan = plan.transform_down_up(until_boundary, |step| {
-        step.apply_expressions(&mut |expression| constants_fit(expression, batch_rows))?;
-        // One of them at most finds its kind of step.
-        let bounded = sorts::bounded(groups::bounded(joins::bounded(step.clone())?)?)?;
-        let bounded = windows::bounded(dealt::bounded(bounded)?, pool)?;
-        // The steps above one that is the same need not be made anew.
-        let is_changed = !Arc::ptr_eq(&bounded, &step);
-        Ok(Transformed::new_transformed(bounded, is_changed))
+    let plan = plan.transform_down_up(stop_at_boundary, |operator| {
+        operator.apply_expressions(&mut |expression| check_constants(expression, batch_rows))?;
+        // At most one of these matches the operator.
+        let limited = sorts::limit_operator(groups::limit_operator(joins::limit_operator(operator.clone())?)?)?;
+        let limited = windows::limit_operator(dealt::limit_operator(limited)?, pool)?;
+        // Avoid rebuilding the ancestors of an unchanged operator.
+        let is_changed = !Arc::ptr_eq(&limited, &operator);
+        Ok(Transformed::new_transformed(limited, is_changed))
     })?;
-    Ok(watched(plan.data, Paid))
+    Ok(inspect_output(plan.data, ChargeToAccount))
 }
 
-/// The rows of a whole plan: all that is allocated for them is of one account.
+/// Charges all allocations made while executing the plan to one memory account.
 #[derive(Debug)]
-struct Paid;
+struct ChargeToAccount;
 
-impl Watch for Paid {
-    fn rows(&self, run: Run<'_>) -> Result<SendableRecordBatchStream> {
-        let payer = Payer::current_or_new(run.context.memory_pool().as_ref(), &run.scope.stop).map_err(|e| run.scope.fail(e))?;
-        payer.pays_rows(|| run.begin())
+impl BatchInspector for ChargeToAccount {
+    fn execute(&self, execution: PartitionExecution<'_>) -> Result<SendableRecordBatchStream> {
+        let account = MemoryAccount::current_or_new(execution.context.memory_pool().as_ref(), &execution.query_ctx.cancellation)
+            .map_err(|e| execution.query_ctx.wrap_error(e))?;
+        account.charge_stream(|| execution.execute())
     }
 }
 
-/// Refuses an expression with a constant that is too large to stand in each row of a batch.
-fn constants_fit(expression: &Arc<dyn PhysicalExpr>, batch_rows: usize) -> Result<TreeNodeRecursion> {
-    expression.apply(|part| {
-        if let Some(constant) = part.downcast_ref::<Literal>() {
-            fits(bytes_of_constant(constant.value())?, batch_rows).map_err(Error::inside)?;
+/// Returns an error if an expression has a constant that is too large to repeat in every row of a
+/// batch.
+fn check_constants(expression: &Arc<dyn PhysicalExpr>, batch_rows: usize) -> Result<TreeNodeRecursion> {
+    expression.apply(|expr| {
+        if let Some(constant) = expr.downcast_ref::<Literal>() {
+            check_row_size(constant_size(constant.value())?, batch_rows).map_err(Error::into_datafusion)?;
         }
         Ok(TreeNodeRecursion::Continue)
     })
 }
 
-fn bytes_of_constant(value: &ScalarValue) -> Result<usize> {
+fn constant_size(value: &ScalarValue) -> Result<usize> {
     Ok(match value {
         ScalarValue::Utf8(Some(text)) | ScalarValue::LargeUtf8(Some(text)) => text.len(),
-        other if is_copied(&other.data_type()) && !other.is_null() => Bytes::of(&other.to_array()?).all,
+        other if is_copied_type(&other.data_type()) && !other.is_null() => CopySize::of_array(&other.to_array()?).total,
         _ => 0,
     })
 }
 
-/// Refuses a row that would make a batch of such rows too large.
-fn fits(row_bytes: usize, batch_rows: usize) -> std::result::Result<(), Error> {
+/// Returns [`Error::RowTooWide`] if a full batch of rows of this size would exceed the limit.
+fn check_row_size(row_bytes: usize, batch_rows: usize) -> std::result::Result<(), Error> {
     match row_bytes.saturating_mul(batch_rows) > MAX_BATCH_BYTES {
-        true => Err(Error::Wide { row_bytes: row_bytes as u64 }),
+        true => Err(Error::RowTooWide { row_bytes: row_bytes as u64 }),
         false => Ok(()),
     }
 }
 
-/// With how many rows in a batch a query may begin anew after such a row, if that can help.
-pub(crate) fn fewer_rows(row_bytes: u64, batch_rows: usize) -> Option<usize> {
+/// Returns the batch size with which to retry after seeing a row of `row_bytes` bytes, or `None` if
+/// a smaller batch cannot help.
+pub(crate) fn reduced_batch_rows(row_bytes: u64, batch_rows: usize) -> Option<usize> {
     let row_bytes = usize::try_from(row_bytes).ok().filter(|bytes| *bytes <= MAX_BATCH_BYTES)?;
-    Some((AIM_BYTES / row_bytes.max(1)).max(1)).filter(|fewer| *fewer < batch_rows)
+    Some((TARGET_BATCH_BYTES / row_bytes.max(1)).max(1)).filter(|rows| *rows < batch_rows)
 }
 
-/// A batch in pieces that may be written or copied at once, however often a text is repeated in it.
-pub(crate) fn pieces(batch: RecordBatch) -> Vec<RecordBatch> {
-    let texts: usize = batch.columns().iter().map(|column| shared_texts(column)).sum();
-    if batch.num_rows() < 2 || texts + Bytes::of_rows(&batch).all <= WRITTEN_BYTES {
+/// Splits a batch into chunks that are small enough to serialize or copy, counting shared strings
+/// once per occurrence.
+pub(crate) fn split_batch(batch: RecordBatch) -> Vec<RecordBatch> {
+    let view_bytes: usize = batch.columns().iter().map(|column| view_data_bytes(column)).sum();
+    if batch.num_rows() < 2 || view_bytes + CopySize::of_batch(&batch).total <= MAX_CHUNK_BYTES {
         return vec![batch];
     }
     let half = batch.num_rows() / 2;
-    let mut first = pieces(batch.slice(0, half));
-    first.extend(pieces(batch.slice(half, batch.num_rows() - half)));
-    first
+    let mut chunks = split_batch(batch.slice(0, half));
+    chunks.extend(split_batch(batch.slice(half, batch.num_rows() - half)));
+    chunks
 }

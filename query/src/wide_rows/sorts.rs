@@ -1,4 +1,5 @@
-//! Sorts and merges, which keep whole batches: a sort with a limit one for each of its rows.
+//! Limits for sorts and merges, which retain whole batches. A top-k sort may retain one batch for
+//! each of its rows.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -12,81 +13,83 @@ use datafusion::physical_plan::ExecutionPlan;
 use datafusion::physical_plan::sorts::sort::SortExec;
 use datafusion::physical_plan::sorts::sort_preserving_merge::SortPreservingMergeExec;
 
-use super::bytes::bytes_held;
-use super::watched::{Run, Watch, with_inputs};
-use super::{fewer_rows, fits, trimmed};
+use super::bytes::retained_bytes;
+use super::watched::{BatchInspector, PartitionExecution, inspect_inputs};
+use super::{check_row_size, compact_batch, reduced_batch_rows};
 
-/// So many batches of each of its inputs are counted for a merge.
-const MERGED_COPIES: usize = 4;
-/// Bytes of a batch in a sort that are not worth beginning anew for, however wide its rows are.
-const FEW_SORTED_BYTES: usize = 2 << 20;
+/// Number of batches per input that a merge is assumed to hold.
+const BATCHES_PER_MERGE_INPUT: usize = 4;
+/// Sort input batches up to this size never trigger a retry, however wide their rows are.
+const SMALL_BATCH_BYTES: usize = 2 << 20;
 
-/// The step, bounded if it is one of these.
-pub(super) fn bounded(step: Arc<dyn ExecutionPlan>) -> Result<Arc<dyn ExecutionPlan>> {
-    match step.downcast_ref::<SortExec>().map(|sort| sort.dynamic_expressions_produced().pop()) {
-        Some(Some(better)) => with_inputs(step, Best { better }),
-        Some(None) => with_inputs(step, Sorted),
-        None if step.is::<SortPreservingMergeExec>() => with_inputs(step, Trimmed),
-        None => Ok(step),
+/// Applies the limits if the operator is a sort or merge.
+pub(super) fn limit_operator(operator: Arc<dyn ExecutionPlan>) -> Result<Arc<dyn ExecutionPlan>> {
+    match operator.downcast_ref::<SortExec>().map(|sort| sort.dynamic_expressions_produced().pop()) {
+        Some(Some(top_k_filter)) => inspect_inputs(operator, TopKPrefilter { top_k_filter }),
+        Some(None) => inspect_inputs(operator, SortInputCheck),
+        None if operator.is::<SortPreservingMergeExec>() => inspect_inputs(operator, CompactBatches),
+        None => Ok(operator),
     }
 }
 
-/// Batches of which each is kept, and counted with all texts of its buffers.
+/// Compacts batches that will be retained, and accounted for, with their entire string buffers.
 #[derive(Debug)]
-struct Trimmed;
+struct CompactBatches;
 
-impl Watch for Trimmed {
-    fn rows(&self, run: Run<'_>) -> Result<SendableRecordBatchStream> {
-        run.passed(|batch| Ok(vec![trimmed(batch)]))
+impl BatchInspector for CompactBatches {
+    fn execute(&self, execution: PartitionExecution<'_>) -> Result<SendableRecordBatchStream> {
+        execution.execute_with(|batch| Ok(vec![compact_batch(batch)]))
     }
 }
 
-/// The same, and several batches of as many rows are merged at once.
+/// Compacts the input of a full sort, and checks that several batches of such rows can be merged at
+/// once.
 #[derive(Debug)]
-struct Sorted;
+struct SortInputCheck;
 
-impl Watch for Sorted {
-    fn rows(&self, run: Run<'_>) -> Result<SendableRecordBatchStream> {
-        let (scope, batch_rows) = (run.scope.clone(), run.batch_rows());
-        run.passed(move |batch| {
-            let batch = trimmed(batch);
-            let bytes = bytes_held(&batch);
-            let row_bytes = MERGED_COPIES * bytes / batch.num_rows().max(1);
-            let has_begun = scope.figures.rows_answered.load(Ordering::Relaxed) > 0;
-            if bytes > FEW_SORTED_BYTES && !has_begun && fewer_rows(row_bytes as u64, batch_rows).is_some() {
-                fits(row_bytes, batch_rows)?;
+impl BatchInspector for SortInputCheck {
+    fn execute(&self, execution: PartitionExecution<'_>) -> Result<SendableRecordBatchStream> {
+        let (query_ctx, batch_rows) = (execution.query_ctx.clone(), execution.batch_rows());
+        execution.execute_with(move |batch| {
+            let batch = compact_batch(batch);
+            let bytes = retained_bytes(&batch);
+            let row_bytes = BATCHES_PER_MERGE_INPUT * bytes / batch.num_rows().max(1);
+            let has_returned_rows = query_ctx.stats.rows_returned.load(Ordering::Relaxed) > 0;
+            if bytes > SMALL_BATCH_BYTES && !has_returned_rows && reduced_batch_rows(row_bytes as u64, batch_rows).is_some() {
+                check_row_size(row_bytes, batch_rows)?;
             }
             Ok(vec![batch])
         })
     }
 }
 
-/// Rows of which the best are kept, with their batches.
+/// Reduces the input of a top-k sort to the rows that it may keep, since it retains their batches.
 #[derive(Debug)]
-struct Best {
-    /// Says which are better than those so far.
-    better: Arc<dyn PhysicalExpr>,
+struct TopKPrefilter {
+    /// The sort's dynamic filter, which selects rows that beat the current top k.
+    top_k_filter: Arc<dyn PhysicalExpr>,
 }
 
-impl Watch for Best {
-    fn rows(&self, run: Run<'_>) -> Result<SendableRecordBatchStream> {
-        let better = self.better.clone();
-        run.passed(move |batch| Ok(vec![candidates(&batch, &better)?]))
+impl BatchInspector for TopKPrefilter {
+    fn execute(&self, execution: PartitionExecution<'_>) -> Result<SendableRecordBatchStream> {
+        let top_k_filter = self.top_k_filter.clone();
+        execution.execute_with(move |batch| Ok(vec![top_k_candidates(&batch, &top_k_filter)?]))
     }
 
-    /// The sort has another filter from now on.
-    fn anew(&self) -> Option<Arc<dyn Watch>> {
-        Some(Arc::new(Trimmed))
+    /// The sort creates a new dynamic filter when it is reset.
+    fn reset(&self) -> Option<Arc<dyn BatchInspector>> {
+        Some(Arc::new(CompactBatches))
     }
 }
 
-/// The rows that a sort with a limit may still keep, by its own filter; and the last, by which it sees that no better ones will come.
-fn candidates(batch: &RecordBatch, better: &Arc<dyn PhysicalExpr>) -> Result<RecordBatch> {
-    let has_texts = |column: &ArrayRef| column.as_string_view_opt().is_some_and(|texts| !texts.data_buffers().is_empty());
-    if !batch.columns().iter().any(has_texts) {
+/// Returns the rows that pass the top-k filter, plus the last row, from which the sort detects that
+/// no better rows will follow.
+fn top_k_candidates(batch: &RecordBatch, top_k_filter: &Arc<dyn PhysicalExpr>) -> Result<RecordBatch> {
+    let has_string_buffers = |column: &ArrayRef| column.as_string_view_opt().is_some_and(|strings| !strings.data_buffers().is_empty());
+    if !batch.columns().iter().any(has_string_buffers) {
         return Ok(batch.clone());
     }
-    let better = better.evaluate(batch)?.into_array(batch.num_rows())?;
-    let wanted = better.as_boolean().iter().enumerate().map(|(row, is_better)| is_better == Some(true) || row + 1 == batch.num_rows());
-    Ok(trimmed(filter_record_batch(batch, &wanted.collect::<BooleanArray>())?))
+    let passes = top_k_filter.evaluate(batch)?.into_array(batch.num_rows())?;
+    let mask = passes.as_boolean().iter().enumerate().map(|(row, is_better)| is_better == Some(true) || row + 1 == batch.num_rows());
+    Ok(compact_batch(filter_record_batch(batch, &mask.collect::<BooleanArray>())?))
 }

@@ -1,8 +1,12 @@
-//! Keeps texts from piling up in window functions that answer while they read.
+//! Prevents string buffers from accumulating in streaming window operators.
 //!
-//! `BoundedWindowAggExec` appends each batch to the rows that it has and cuts off those that it is done with. A column of views keeps the buffers of
-//! all that was ever appended to it (datafusion-physical-plan 55.2, `update_partition_batch`), so four million long texts took 2.7 GB beside
-//! `row_number()`. The step gives one row for each, in their order. So texts that it does not read wait outside; of the others it gets each once a batch.
+//! `BoundedWindowAggExec` appends each batch to its buffered rows and slices off the finished ones.
+//! A view column retains the buffers of everything ever appended (datafusion-physical-plan 55.2,
+//! `update_partition_batch`), so four million long strings took 2.7 GB next to `row_number()`.
+//!
+//! The operator emits one row per input row, in order. String columns that it does not read are
+//! therefore queued outside it and reattached to its output. The ones that it reads are
+//! deduplicated per batch.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -18,60 +22,65 @@ use datafusion::physical_plan::ExecutionPlan;
 use datafusion::physical_plan::windows::BoundedWindowAggExec;
 use parking_lot::Mutex;
 
-use super::watched::{Run, Watch, mapped};
-use super::windows::aggregate;
-use crate::stop::may_filter_by_texts;
+use super::watched::{BatchInspector, PartitionExecution, map_batches};
+use super::windows::window_aggregate;
+use crate::stop::may_filter_by_strings;
 
-/// The texts of one partition of a window step.
+/// Routes the string columns of one output partition around a window operator.
 #[derive(Debug)]
-pub(super) struct Aside {
-    /// Columns of texts that the functions read, and those that they do not.
+pub(super) struct StringBypass {
+    /// Indices of the string columns that the window functions read; `unread` has the others.
     read: Vec<usize>,
     unread: Vec<usize>,
-    /// Held while a run of the step begins. In a recursion the one before may not have ended yet.
-    begins: Mutex<()>,
-    /// That run's, from the step's upper end to its lower one.
-    handed: Mutex<Option<Waiting>>,
+    /// Held while an execution starts. In a recursive query the previous execution may still be
+    /// running.
+    start_lock: Mutex<()>,
+    /// Passes the queue of the starting execution from the operator's output side to its input
+    /// side.
+    handoff: Mutex<Option<StringQueue>>,
 }
 
-/// The texts that the functions do not read, of the rows of one run that are not answered yet.
-type Waiting = Arc<Mutex<VecDeque<RecordBatch>>>;
+/// Queue of the unread string columns for the rows of one execution that have not been emitted yet.
+type StringQueue = Arc<Mutex<VecDeque<RecordBatch>>>;
 
-impl Aside {
-    /// One for each partition; `None` where its rows have no texts.
-    pub(super) fn of(window: &BoundedWindowAggExec) -> Option<Arc<[Aside]>> {
+impl StringBypass {
+    /// Creates one bypass per partition. Returns `None` if the input has no string view columns.
+    pub(super) fn for_partitions(window: &BoundedWindowAggExec) -> Option<Arc<[StringBypass]>> {
         let schema = window.input().schema();
-        let texts = (0..schema.fields().len()).filter(|column| schema.field(*column).data_type() == &DataType::Utf8View);
+        let strings = (0..schema.fields().len()).filter(|column| schema.field(*column).data_type() == &DataType::Utf8View);
         let (read, unread): (Vec<usize>, Vec<usize>) =
-            texts.partition(|column| window.window_expr().iter().any(|function| may_read(function, *column)));
-        let one = |_| Aside { read: read.clone(), unread: unread.clone(), begins: Mutex::default(), handed: Mutex::default() };
-        (read.len() + unread.len() > 0).then(|| (0..window.properties().partitioning.partition_count()).map(one).collect())
+            strings.partition(|column| window.window_expr().iter().any(|function| may_read(function, *column)));
+        let new_bypass =
+            |_| StringBypass { read: read.clone(), unread: unread.clone(), start_lock: Mutex::default(), handoff: Mutex::default() };
+        (read.len() + unread.len() > 0).then(|| (0..window.properties().partitioning.partition_count()).map(new_bypass).collect())
     }
 
-    /// The rows of a run of the step, with their texts. The step asks for its own as it begins.
-    fn put_back(&self, begin: impl FnOnce() -> Result<SendableRecordBatchStream>) -> Result<SendableRecordBatchStream> {
-        let _alone = self.begins.lock();
-        let (waiting, unread) = (Waiting::default(), self.unread.clone());
-        *self.handed.lock() = Some(waiting.clone());
-        let rows = begin();
-        // Where the rows come straight from other nodes, nobody has set anything aside.
-        match self.handed.lock().take() {
-            None if !unread.is_empty() => Ok(mapped(rows?, move |batch| with_texts(&batch, &unread, &mut waiting.lock()))),
+    /// Executes the operator and reattaches the queued strings to its output. The operator executes
+    /// its input synchronously inside `execute`.
+    fn reattach(&self, execute: impl FnOnce() -> Result<SendableRecordBatchStream>) -> Result<SendableRecordBatchStream> {
+        let _guard = self.start_lock.lock();
+        let (queue, unread) = (StringQueue::default(), self.unread.clone());
+        *self.handoff.lock() = Some(queue.clone());
+        let rows = execute();
+        // If the input comes directly from other nodes, nothing was detached.
+        match self.handoff.lock().take() {
+            None if !unread.is_empty() => Ok(map_batches(rows?, move |batch| attach_strings(&batch, &unread, &mut queue.lock()))),
             _ => rows,
         }
     }
 
-    /// The rows that go into that run.
-    fn set_aside(&self, rows: SendableRecordBatchStream) -> SendableRecordBatchStream {
-        let Some(waiting) = self.handed.lock().take() else { return rows };
+    /// Detaches the unread string columns from the input of that execution, and deduplicates the
+    /// others.
+    fn detach(&self, rows: SendableRecordBatchStream) -> SendableRecordBatchStream {
+        let Some(queue) = self.handoff.lock().take() else { return rows };
         let (read, unread) = (self.read.clone(), self.unread.clone());
-        mapped(rows, move |batch| {
+        map_batches(rows, move |batch| {
             let mut columns = batch.columns().to_vec();
             for &column in &read {
-                columns[column] = each_once(&columns[column])?;
+                columns[column] = deduplicate_strings(&columns[column])?;
             }
             if !unread.is_empty() {
-                waiting.lock().push_back(batch.project(&unread)?);
+                queue.lock().push_back(batch.project(&unread)?);
                 let empty: ArrayRef = Arc::new(StringViewArray::from_iter_values(std::iter::repeat_n("", batch.num_rows())));
                 unread.iter().for_each(|&column| columns[column] = empty.clone());
             }
@@ -80,57 +89,58 @@ impl Aside {
     }
 }
 
-/// The rows that go into the step, of each partition.
+/// Detaches strings from the input of a window operator.
 #[derive(Debug)]
-pub(super) struct SetAside(pub Arc<[Aside]>);
+pub(super) struct DetachStrings(pub Arc<[StringBypass]>);
 
-impl Watch for SetAside {
-    fn rows(&self, run: Run<'_>) -> Result<SendableRecordBatchStream> {
-        Ok(self.0[run.partition].set_aside(run.begin()?))
+impl BatchInspector for DetachStrings {
+    fn execute(&self, execution: PartitionExecution<'_>) -> Result<SendableRecordBatchStream> {
+        Ok(self.0[execution.partition].detach(execution.execute()?))
     }
 }
 
-/// Those that come from it.
+/// Reattaches strings to the output of a window operator.
 #[derive(Debug)]
-pub(super) struct PutBack(pub Arc<[Aside]>);
+pub(super) struct ReattachStrings(pub Arc<[StringBypass]>);
 
-impl Watch for PutBack {
-    fn rows(&self, run: Run<'_>) -> Result<SendableRecordBatchStream> {
-        self.0[run.partition].put_back(|| run.begin())
+impl BatchInspector for ReattachStrings {
+    fn execute(&self, execution: PartitionExecution<'_>) -> Result<SendableRecordBatchStream> {
+        self.0[execution.partition].reattach(|| execution.execute())
     }
 }
 
-/// Answered rows, with the texts that have waited longest in these columns.
-fn with_texts(batch: &RecordBatch, unread: &[usize], waiting: &mut VecDeque<RecordBatch>) -> Result<RecordBatch> {
-    let (mut pieces, mut left) = (Vec::new(), batch.num_rows());
-    while left > 0 {
-        let Some(piece) = waiting.pop_front() else { return internal_err!("a window has given more rows than it got") };
-        let rows = left.min(piece.num_rows());
-        if rows < piece.num_rows() {
-            waiting.push_front(piece.slice(rows, piece.num_rows() - rows));
+/// Replaces the `unread` columns of an output batch with the oldest queued strings.
+fn attach_strings(batch: &RecordBatch, unread: &[usize], queue: &mut VecDeque<RecordBatch>) -> Result<RecordBatch> {
+    let (mut chunks, mut remaining) = (Vec::new(), batch.num_rows());
+    while remaining > 0 {
+        let Some(chunk) = queue.pop_front() else { return internal_err!("window operator emitted more rows than it received") };
+        let rows = remaining.min(chunk.num_rows());
+        if rows < chunk.num_rows() {
+            queue.push_front(chunk.slice(rows, chunk.num_rows() - rows));
         }
-        pieces.push(piece.slice(0, rows));
-        left -= rows;
+        chunks.push(chunk.slice(0, rows));
+        remaining -= rows;
     }
-    let texts = concat_batches(&Arc::new(batch.schema().project(unread)?), &pieces)?;
+    let strings = concat_batches(&Arc::new(batch.schema().project(unread)?), &chunks)?;
     let mut columns = batch.columns().to_vec();
-    unread.iter().zip(texts.columns()).for_each(|(&column, texts)| columns[column] = texts.clone());
+    unread.iter().zip(strings.columns()).for_each(|(&column, strings)| columns[column] = strings.clone());
     Ok(RecordBatch::try_new(batch.schema(), columns)?)
 }
 
-/// Whether a function may read a column: as an argument, for its partitions or its order, or in a FILTER.
+/// Returns whether a window function may read a column in its arguments, `PARTITION BY`, `ORDER BY`
+/// or `FILTER`.
 fn may_read(function: &Arc<dyn WindowExpr>, column: usize) -> bool {
     let all = function.all_expressions();
     let mut expressions = all.args.iter().chain(&all.partition_by_exprs).chain(&all.order_by_exprs);
     expressions.any(|expression| collect_columns(expression).iter().any(|read| read.index() == column))
-        || aggregate(function).is_some_and(|aggregate| may_filter_by_texts(aggregate.fun()))
+        || window_aggregate(function).is_some_and(|aggregate| may_filter_by_strings(aggregate.fun()))
 }
 
-/// The same texts in a buffer that has each of them once, and no others.
-fn each_once(texts: &ArrayRef) -> Result<ArrayRef> {
-    if texts.as_string_view().data_buffers().is_empty() {
-        return Ok(texts.clone());
+/// Rebuilds a view array so that its buffer holds only its own strings, each once.
+fn deduplicate_strings(strings: &ArrayRef) -> Result<ArrayRef> {
+    if strings.as_string_view().data_buffers().is_empty() {
+        return Ok(strings.clone());
     }
-    let dictionary = cast(texts, &DataType::Dictionary(Box::new(DataType::UInt32), Box::new(DataType::Utf8)))?;
-    Ok(cast(&dictionary, texts.data_type())?)
+    let dictionary = cast(strings, &DataType::Dictionary(Box::new(DataType::UInt32), Box::new(DataType::Utf8)))?;
+    Ok(cast(&dictionary, strings.data_type())?)
 }

@@ -1,4 +1,5 @@
-//! A step whose rows are looked at on their way to the next. To whoever asks it is the step itself, and as that it travels to other nodes.
+//! A transparent wrapper that intercepts the output of an operator. Downcasts, `EXPLAIN` and plan
+//! serialization all see the wrapped operator.
 
 use std::any::Any;
 use std::fmt;
@@ -18,97 +19,101 @@ use datafusion::physical_plan::{
 use futures::{StreamExt, stream};
 
 use crate::error::Error;
-use crate::scope::Scope;
+use crate::scope::QueryContext;
 
-/// What is done with the rows of a step.
-pub(super) trait Watch: fmt::Debug + Send + Sync + 'static {
-    /// The rows that go on.
-    fn rows(&self, run: Run<'_>) -> Result<SendableRecordBatchStream>;
+/// Intercepts the execution of an operator.
+pub(super) trait BatchInspector: fmt::Debug + Send + Sync + 'static {
+    /// Executes one partition and returns the stream to pass on.
+    fn execute(&self, execution: PartitionExecution<'_>) -> Result<SendableRecordBatchStream>;
 
-    /// What takes its place when a recursion runs the step again, if it cannot stay.
-    fn anew(&self) -> Option<Arc<dyn Watch>> {
+    /// Returns a replacement to use when a recursive query resets the operator, or `None` to keep
+    /// this one.
+    fn reset(&self) -> Option<Arc<dyn BatchInspector>> {
         None
     }
 }
 
-/// The step, with its rows watched.
-pub(super) fn watched(step: Arc<dyn ExecutionPlan>, watch: impl Watch) -> Arc<dyn ExecutionPlan> {
-    watched_by(step, Arc::new(watch))
+/// Attaches an inspector to the output of an operator.
+pub(super) fn inspect_output(operator: Arc<dyn ExecutionPlan>, inspector: impl BatchInspector) -> Arc<dyn ExecutionPlan> {
+    wrap(operator, Arc::new(inspector))
 }
 
-/// The step, with the rows of all its inputs watched.
-pub(super) fn with_inputs(step: Arc<dyn ExecutionPlan>, watch: impl Watch) -> Result<Arc<dyn ExecutionPlan>> {
-    let watch: Arc<dyn Watch> = Arc::new(watch);
-    let inputs = step.children().into_iter().map(|input| watched_by(input.clone(), watch.clone())).collect();
-    step.replace_children(inputs, ReplaceChildrenOptions::new(ChildrenPropertiesMode::Keep))
+/// Attaches an inspector to each input of an operator.
+pub(super) fn inspect_inputs(operator: Arc<dyn ExecutionPlan>, inspector: impl BatchInspector) -> Result<Arc<dyn ExecutionPlan>> {
+    let inspector: Arc<dyn BatchInspector> = Arc::new(inspector);
+    let inputs = operator.children().into_iter().map(|input| wrap(input.clone(), inspector.clone())).collect();
+    operator.replace_children(inputs, ReplaceChildrenOptions::new(ChildrenPropertiesMode::Keep))
 }
 
-fn watched_by(inner: Arc<dyn ExecutionPlan>, watch: Arc<dyn Watch>) -> Arc<dyn ExecutionPlan> {
-    Arc::new(Watched { inner, watch })
+fn wrap(inner: Arc<dyn ExecutionPlan>, inspector: Arc<dyn BatchInspector>) -> Arc<dyn ExecutionPlan> {
+    Arc::new(InspectExec { inner, inspector })
 }
 
-/// One partition of a step, about to begin.
-pub(super) struct Run<'a> {
-    step: &'a dyn ExecutionPlan,
+/// One partition of an operator that is about to be executed.
+pub(super) struct PartitionExecution<'a> {
+    operator: &'a dyn ExecutionPlan,
     pub partition: usize,
     pub context: Arc<TaskContext>,
-    pub scope: Arc<Scope>,
+    pub query_ctx: Arc<QueryContext>,
 }
 
-impl Run<'_> {
-    /// Rows of a full batch.
+impl PartitionExecution<'_> {
+    /// Returns the configured batch size in rows.
     pub(super) fn batch_rows(&self) -> usize {
         self.context.session_config().batch_size()
     }
 
-    /// Its rows as they are.
-    pub(super) fn begin(self) -> Result<SendableRecordBatchStream> {
-        self.step.execute(self.partition, self.context)
+    /// Executes the partition without changing its output.
+    pub(super) fn execute(self) -> Result<SendableRecordBatchStream> {
+        self.operator.execute(self.partition, self.context)
     }
 
-    /// What `pass` makes of each of its batches. Before one of these goes on, the query must be allowed to.
-    pub(super) fn passed(
+    /// Executes the partition and replaces each batch with the result of `transform`. Checks for
+    /// cancellation before emitting each batch.
+    pub(super) fn execute_with(
         self,
-        mut pass: impl FnMut(RecordBatch) -> std::result::Result<Vec<RecordBatch>, Error> + Send + 'static,
+        mut transform: impl FnMut(RecordBatch) -> std::result::Result<Vec<RecordBatch>, Error> + Send + 'static,
     ) -> Result<SendableRecordBatchStream> {
-        let (schema, scope, query) = (self.step.schema(), self.scope.clone(), self.scope.clone());
-        let rows = self.begin()?.flat_map(move |batch| {
-            let passed = batch.and_then(|batch| pass(batch).map_err(|e| scope.fail(e)));
-            let (batches, failed) = passed.map_or_else(|e| (Vec::new(), Some(Err(e))), |batches| (batches, None));
-            stream::iter(batches.into_iter().map(Ok).chain(failed))
+        let (schema, query_ctx, cancel_ctx) = (self.operator.schema(), self.query_ctx.clone(), self.query_ctx.clone());
+        let batch_stream = self.execute()?.flat_map(move |batch| {
+            let result = batch.and_then(|batch| transform(batch).map_err(|e| query_ctx.wrap_error(e)));
+            let (batches, error) = result.map_or_else(|e| (Vec::new(), Some(Err(e))), |batches| (batches, None));
+            stream::iter(batches.into_iter().map(Ok).chain(error))
         });
-        let rows = rows.map(move |batch| batch.and_then(|batch| query.stop.check().map(|()| batch).map_err(|e| query.fail(e))));
-        // Whoever reads may be content with batch after batch, of which each took long.
-        Ok(make_cooperative(Box::pin(RecordBatchStreamAdapter::new(schema, rows))))
+        let batch_stream = batch_stream.map(move |batch| {
+            batch.and_then(|batch| cancel_ctx.cancellation.check().map(|()| batch).map_err(|e| cancel_ctx.wrap_error(e)))
+        });
+        // The consumer may process many slow batches without ever yielding.
+        Ok(make_cooperative(Box::pin(RecordBatchStreamAdapter::new(schema, batch_stream))))
     }
 }
 
-/// A batch in batches of no more than so many rows.
-pub(super) fn sliced(batch: &RecordBatch, rows: usize) -> Vec<RecordBatch> {
+/// Splits a batch into slices of at most `rows` rows.
+pub(super) fn slice_batch(batch: &RecordBatch, rows: usize) -> Vec<RecordBatch> {
     (0..batch.num_rows()).step_by(rows).map(|start| batch.slice(start, rows.min(batch.num_rows() - start))).collect()
 }
 
-/// Rows, each batch changed.
-pub(super) fn mapped(
-    rows: SendableRecordBatchStream,
-    change: impl Fn(RecordBatch) -> Result<RecordBatch> + Send + 'static,
+/// Applies `transform` to each batch of a stream.
+pub(super) fn map_batches(
+    input: SendableRecordBatchStream,
+    transform: impl Fn(RecordBatch) -> Result<RecordBatch> + Send + 'static,
 ) -> SendableRecordBatchStream {
-    Box::pin(RecordBatchStreamAdapter::new(rows.schema(), rows.map(move |batch| change(batch?))))
+    Box::pin(RecordBatchStreamAdapter::new(input.schema(), input.map(move |batch| transform(batch?))))
 }
 
 #[derive(Debug)]
-struct Watched {
+struct InspectExec {
     inner: Arc<dyn ExecutionPlan>,
-    watch: Arc<dyn Watch>,
+    inspector: Arc<dyn BatchInspector>,
 }
 
-impl DisplayAs for Watched {
-    fn fmt_as(&self, kind: DisplayFormatType, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.inner.fmt_as(kind, f)
+impl DisplayAs for InspectExec {
+    fn fmt_as(&self, format: DisplayFormatType, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.inner.fmt_as(format, f)
     }
 }
 
-impl ExecutionPlan for Watched {
+impl ExecutionPlan for InspectExec {
     fn name(&self) -> &str {
         self.inner.name()
     }
@@ -134,21 +139,21 @@ impl ExecutionPlan for Watched {
         children: Vec<Arc<dyn ExecutionPlan>>,
         options: ReplaceChildrenOptions,
     ) -> Result<Arc<dyn ExecutionPlan>> {
-        Ok(watched_by(self.inner.clone().replace_children(children, options)?, self.watch.clone()))
+        Ok(wrap(self.inner.clone().replace_children(children, options)?, self.inspector.clone()))
     }
 
-    #[allow(deprecated)] // The trait still demands it; DataFusion calls `replace_children`.
+    #[allow(deprecated)] // Still required by the trait; DataFusion calls `replace_children`.
     fn with_new_children(self: Arc<Self>, children: Vec<Arc<dyn ExecutionPlan>>) -> Result<Arc<dyn ExecutionPlan>> {
         self.replace_children(children, ReplaceChildrenOptions::new(ChildrenPropertiesMode::Recompute))
     }
 
     fn reset_state(self: Arc<Self>) -> Result<Arc<dyn ExecutionPlan>> {
-        Ok(watched_by(self.inner.clone().reset_state()?, self.watch.anew().unwrap_or_else(|| self.watch.clone())))
+        Ok(wrap(self.inner.clone().reset_state()?, self.inspector.reset().unwrap_or_else(|| self.inspector.clone())))
     }
 
-    /// The rows of a recursive query come this way.
+    /// Recursive queries supply their work table through this method.
     fn with_new_state(&self, state: Arc<dyn Any + Send + Sync>) -> Option<Arc<dyn ExecutionPlan>> {
-        Some(watched_by(self.inner.with_new_state(state)?, self.watch.clone()))
+        Some(wrap(self.inner.with_new_state(state)?, self.inspector.clone()))
     }
 
     fn metrics(&self) -> Option<MetricsSet> {
@@ -156,7 +161,7 @@ impl ExecutionPlan for Watched {
     }
 
     fn execute(&self, partition: usize, context: Arc<TaskContext>) -> Result<SendableRecordBatchStream> {
-        let scope = Scope::of(context.session_config())?;
-        self.watch.rows(Run { step: self.inner.as_ref(), partition, context, scope })
+        let query_ctx = QueryContext::from_config(context.session_config())?;
+        self.inspector.execute(PartitionExecution { operator: self.inner.as_ref(), partition, context, query_ctx })
     }
 }

@@ -1,8 +1,12 @@
-//! Window functions that give large values, or hold all rows.
+//! Memory accounting for window functions that return large values or buffer all rows.
 //!
-//! `BoundedWindowAggExec` gives batch by batch; what `array_agg` and `string_agg` give there grows from row to row, `first_value` and a default
-//! are copied for each row, and what rows of one place in the order get comes at once: [`Running`] lets few rows in at a time, and asks for the memory of those that wait. `WindowAggExec` holds
-//! all rows and gives all of them in one batch, without asking the memory pool: [`Whole`] asks for it.
+//! `BoundedWindowAggExec` streams its output. However, the results of `array_agg` and `string_agg`
+//! grow with every row, `first_value` and defaults are copied for each row, and all peer rows are
+//! emitted at once. [`StreamingWindowState`] admits few rows at a time and reserves memory for the
+//! pending ones.
+//!
+//! `WindowAggExec` buffers all rows and emits them in one batch without consulting the memory pool.
+//! [`BufferedWindowInput`] reserves that memory.
 
 use std::collections::{HashSet, VecDeque};
 use std::slice;
@@ -24,52 +28,59 @@ use datafusion::physical_plan::{ExecutionPlan, ExecutionPlanProperties, InputOrd
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 
-use super::bytes::{Bytes, bytes_held, is_copied};
-use super::groups::Kept;
-use super::texts::{Aside, PutBack, SetAside};
-use super::watched::{Run, Watch, mapped, sliced, watched, with_inputs};
-use super::{AIM_BYTES, fits};
+use super::bytes::{CopySize, is_copied_type, retained_bytes};
+use super::groups::SplitLargeBatches;
+use super::texts::{DetachStrings, ReattachStrings, StringBypass};
+use super::watched::{BatchInspector, PartitionExecution, inspect_inputs, inspect_output, map_batches, slice_batch};
+use super::{TARGET_BATCH_BYTES, check_row_size};
 
-/// The step, bounded if it is one of window functions that needs it.
-pub(super) fn bounded(step: Arc<dyn ExecutionPlan>, pool: &Arc<dyn MemoryPool>) -> Result<Arc<dyn ExecutionPlan>> {
-    if let Some(window) = step.downcast_ref::<WindowAggExec>() {
-        let held = Arc::new(MemoryConsumer::new("WindowAggExec").register(pool));
-        let whole = Whole { held: held.clone(), keys: window.partition_keys(), large: Large::of_all(window.window_expr())? };
-        return Ok(watched(with_inputs(step, whole)?, Holding(held)));
+/// Applies the limits if the operator evaluates window functions.
+pub(super) fn limit_operator(operator: Arc<dyn ExecutionPlan>, pool: &Arc<dyn MemoryPool>) -> Result<Arc<dyn ExecutionPlan>> {
+    if let Some(window) = operator.downcast_ref::<WindowAggExec>() {
+        let reservation = Arc::new(MemoryConsumer::new("WindowAggExec").register(pool));
+        let inspector = BufferedWindowInput {
+            reservation: reservation.clone(),
+            keys: window.partition_keys(),
+            large_functions: LargeWindowFunction::find_all(window.window_expr())?,
+        };
+        return Ok(inspect_output(inspect_inputs(operator, inspector)?, HoldReservation(reservation)));
     }
-    let Some(window) = step.downcast_ref::<BoundedWindowAggExec>() else { return Ok(step) };
-    let (large, is_sorted) = (Large::of_all(window.window_expr())?, window.input_order_mode == InputOrderMode::Sorted);
-    let aside = Aside::of(window);
-    let mut step = step;
-    if let Some(aside) = &aside {
-        step = with_inputs(step, SetAside(aside.clone()))?;
+    let Some(window) = operator.downcast_ref::<BoundedWindowAggExec>() else { return Ok(operator) };
+    let (large_functions, is_sorted) =
+        (LargeWindowFunction::find_all(window.window_expr())?, window.input_order_mode == InputOrderMode::Sorted);
+    let bypass = StringBypass::for_partitions(window);
+    let mut operator = operator;
+    if let Some(bypass) = &bypass {
+        operator = inspect_inputs(operator, DetachStrings(bypass.clone()))?;
     }
-    step = with_inputs(step, Kept)?;
-    if !large.is_empty() {
-        let partitions = step.output_partitioning().partition_count();
-        let running: Arc<[Running]> = (0..partitions).map(|_| Running::new(large.clone(), is_sorted, pool)).collect();
-        step = watched(with_inputs(step, Coming(running.clone()))?, Answered(running));
+    operator = inspect_inputs(operator, SplitLargeBatches)?;
+    if !large_functions.is_empty() {
+        let partitions = operator.output_partitioning().partition_count();
+        let states: Arc<[StreamingWindowState]> =
+            (0..partitions).map(|_| StreamingWindowState::new(large_functions.clone(), is_sorted, pool)).collect();
+        operator = inspect_output(inspect_inputs(operator, StreamingWindowInput(states.clone()))?, StreamingWindowOutput(states));
     }
-    Ok(match aside {
-        Some(aside) => watched(step, PutBack(aside)),
-        None => step,
+    Ok(match bypass {
+        Some(bypass) => inspect_output(operator, ReattachStrings(bypass)),
+        None => operator,
     })
 }
 
-/// The default of `lead` or `lag`, if it has one; `None` for other functions, and where these skip NULLs and so repeat values.
-fn default_of_shift(function: &Arc<dyn WindowExpr>) -> Option<Vec<Arc<dyn PhysicalExpr>>> {
+/// Returns the default argument, if any, of `lead` or `lag`. Returns `None` for other functions,
+/// and for calls with `IGNORE NULLS`, which repeat values.
+fn lead_lag_default(function: &Arc<dyn WindowExpr>) -> Option<Vec<Arc<dyn PhysicalExpr>>> {
     let call = function.as_any().downcast_ref::<StandardWindowExpr>()?.get_standard_func_expr().as_any().downcast_ref::<WindowUDFExpr>()?;
-    let shifts = matches!(call.fun().name(), "lead" | "lag") && function.uses_bounded_memory();
-    shifts.then(|| call.args().iter().skip(2).cloned().collect())
+    let is_shift = matches!(call.fun().name(), "lead" | "lag") && function.uses_bounded_memory();
+    is_shift.then(|| call.args().iter().skip(2).cloned().collect())
 }
 
-/// The aggregate of a window function that gives all values that it has seen.
-fn collecting(function: &Arc<dyn WindowExpr>) -> Option<&AggregateFunctionExpr> {
-    aggregate(function).filter(|aggregate| matches!(aggregate.fun().name(), "array_agg" | "string_agg"))
+/// Returns the aggregate of a window function that collects all its input values.
+fn collecting_aggregate(function: &Arc<dyn WindowExpr>) -> Option<&AggregateFunctionExpr> {
+    window_aggregate(function).filter(|aggregate| matches!(aggregate.fun().name(), "array_agg" | "string_agg"))
 }
 
-/// The aggregate of a window function that is one.
-pub(super) fn aggregate(function: &Arc<dyn WindowExpr>) -> Option<&AggregateFunctionExpr> {
+/// Returns the aggregate of an aggregate window function.
+pub(super) fn window_aggregate(function: &Arc<dyn WindowExpr>) -> Option<&AggregateFunctionExpr> {
     let function = function.as_any();
     match function.downcast_ref::<PlainAggregateWindowExpr>() {
         Some(plain) => Some(plain.get_aggregate_expr()),
@@ -77,75 +88,77 @@ pub(super) fn aggregate(function: &Arc<dyn WindowExpr>) -> Option<&AggregateFunc
     }
 }
 
-/// A function whose values may be large.
+/// A window function whose results may be large.
 #[derive(Clone, Debug)]
-struct Large {
+struct LargeWindowFunction {
     arguments: Vec<Arc<dyn PhysicalExpr>>,
-    /// What it may give to many rows, each of which gets a copy.
+    /// Expressions whose value may be copied to many output rows.
     repeated: Vec<Arc<dyn PhysicalExpr>>,
-    /// It gives all arguments of its partition, else one.
+    /// Whether a result contains all argument values of the partition rather than one.
     collects: bool,
-    /// Of these each value once.
+    /// Whether the collected values are deduplicated.
     is_distinct: bool,
-    /// It gives a text.
-    writes: bool,
+    /// Whether the result is a string.
+    returns_string: bool,
 }
 
-impl Large {
-    /// Those of these functions.
-    fn of_all(functions: &[Arc<dyn WindowExpr>]) -> Result<Vec<Large>> {
-        let mut large = Vec::new();
+impl LargeWindowFunction {
+    /// Returns the functions whose results may be large.
+    fn find_all(functions: &[Arc<dyn WindowExpr>]) -> Result<Vec<LargeWindowFunction>> {
+        let mut large_functions = Vec::new();
         for function in functions {
-            let (given, collecting) = (function.field()?, collecting(function));
-            // Texts that rows share are copied one by one, by functions that ask meanwhile (`stop`).
-            if is_copied(given.data_type()) {
+            let (result_field, collecting) = (function.field()?, collecting_aggregate(function));
+            // String views are handled in `cancellation`, where the functions check for
+            // cancellation as they copy.
+            if is_copied_type(result_field.data_type()) {
                 let repeated = match collecting {
                     Some(_) => Vec::new(),
-                    None => default_of_shift(function).unwrap_or_else(|| function.expressions()),
+                    None => lead_lag_default(function).unwrap_or_else(|| function.expressions()),
                 };
-                large.push(Large {
+                large_functions.push(LargeWindowFunction {
                     arguments: function.expressions(),
                     repeated,
                     collects: collecting.is_some(),
                     is_distinct: collecting.is_some_and(AggregateFunctionExpr::is_distinct),
-                    writes: given.data_type().is_string(),
+                    returns_string: result_field.data_type().is_string(),
                 });
             }
         }
-        Ok(large)
+        Ok(large_functions)
     }
 
-    /// Bytes of the largest value of these rows that it may repeat.
-    fn widest_repeated(&self, batch: &RecordBatch) -> Result<usize> {
-        let once = |value: &Arc<dyn PhysicalExpr>| value.evaluate(batch)?.into_array(1);
-        Ok(Bytes::written(self.repeated.iter().map(once).collect::<Result<Vec<_>>>()?.iter()).widest)
+    /// Returns the size of the largest value in `batch` that the function may repeat.
+    fn max_repeated_size(&self, batch: &RecordBatch) -> Result<usize> {
+        let evaluate = |value: &Arc<dyn PhysicalExpr>| value.evaluate(batch)?.into_array(1);
+        Ok(CopySize::materialized(self.repeated.iter().map(evaluate).collect::<Result<Vec<_>>>()?.iter()).max_row)
     }
 
-    /// What it takes into its values of these rows.
-    fn taken(&self, batch: &RecordBatch) -> Result<Bytes> {
-        Ok(self.bytes(&values(&self.arguments, batch)?))
+    /// Returns the size of the function's arguments in `batch`.
+    fn argument_size(&self, batch: &RecordBatch) -> Result<CopySize> {
+        Ok(self.copy_size(&evaluate_all(&self.arguments, batch)?))
     }
 
-    /// The same without values that come again. Not for [`Whole`]: each row of a partition gets what only the first may have brought, and it
-    /// asks by what they take on average.
-    fn kept(&self, batch: &RecordBatch) -> Result<Bytes> {
-        let mut arguments = values(&self.arguments, batch)?;
+    /// Like [`Self::argument_size`], but without duplicates if the function is `DISTINCT`. Not
+    /// suitable for [`BufferedWindowInput`], which estimates from the average size per row,
+    /// although every row of a partition receives values that only the first may have contributed.
+    fn distinct_argument_size(&self, batch: &RecordBatch) -> Result<CopySize> {
+        let mut arguments = evaluate_all(&self.arguments, batch)?;
         if self.is_distinct {
-            let is_new = first_of_each(&arguments[0])?;
+            let is_new = first_occurrences(&arguments[0])?;
             for argument in &mut arguments {
                 *argument = filter(argument, &is_new)?;
             }
         }
-        Ok(self.bytes(&arguments))
+        Ok(self.copy_size(&arguments))
     }
 
-    fn bytes(&self, arguments: &[ArrayRef]) -> Bytes {
-        if self.writes { Bytes::written(arguments.iter()) } else { Bytes::of_each(arguments.iter()) }
+    fn copy_size(&self, arguments: &[ArrayRef]) -> CopySize {
+        if self.returns_string { CopySize::materialized(arguments.iter()) } else { CopySize::of_columns(arguments.iter()) }
     }
 }
 
-/// Which rows have a value that none before them has.
-fn first_of_each(column: &ArrayRef) -> Result<BooleanArray> {
+/// Returns a mask of the first occurrence of each value.
+fn first_occurrences(column: &ArrayRef) -> Result<BooleanArray> {
     let converter = RowConverter::new(vec![SortField::new(column.data_type().clone())])?;
     let rows = converter.convert_columns(slice::from_ref(column))?;
     let mut seen = HashSet::new();
@@ -153,172 +166,186 @@ fn first_of_each(column: &ArrayRef) -> Result<BooleanArray> {
     Ok(BooleanArray::from(is_new))
 }
 
-/// The rows that go into a step with such functions.
+/// Slices and accounts for the input of a streaming window operator.
 #[derive(Debug)]
-struct Coming(Arc<[Running]>);
+struct StreamingWindowInput(Arc<[StreamingWindowState]>);
 
-impl Watch for Coming {
-    fn rows(&self, run: Run<'_>) -> Result<SendableRecordBatchStream> {
-        let (partition, batch_rows) = (run.partition, run.batch_rows());
-        let (all, same) = (self.0.clone(), self.0.clone());
-        let rows = run.passed(move |batch| Ok(sliced(&batch, batch_rows.min(all[partition].rows_at_once(&batch)?))))?;
-        Ok(mapped(rows, move |piece| same[partition].come(&piece).map(|()| piece)))
+impl BatchInspector for StreamingWindowInput {
+    fn execute(&self, execution: PartitionExecution<'_>) -> Result<SendableRecordBatchStream> {
+        let (partition, batch_rows) = (execution.partition, execution.batch_rows());
+        let (states, shared_states) = (self.0.clone(), self.0.clone());
+        let rows =
+            execution.execute_with(move |batch| Ok(slice_batch(&batch, batch_rows.min(states[partition].admissible_rows(&batch)?))))?;
+        Ok(map_batches(rows, move |chunk| shared_states[partition].record_input(&chunk).map(|()| chunk)))
     }
 }
 
-/// Those that come from it, and may be repeated.
+/// Checks and accounts for the output of a streaming window operator, whose rows may be repeated
+/// downstream.
 #[derive(Debug)]
-struct Answered(Arc<[Running]>);
+struct StreamingWindowOutput(Arc<[StreamingWindowState]>);
 
-impl Watch for Answered {
-    fn rows(&self, run: Run<'_>) -> Result<SendableRecordBatchStream> {
-        let (partition, batch_rows) = (run.partition, run.batch_rows());
-        let (all, same) = (self.0.clone(), self.0.clone());
-        let rows = run.passed(move |batch| {
-            fits(Bytes::of_rows(&batch).widest, batch_rows)?;
-            all[partition].answered(&batch);
-            Ok(sliced(&batch, batch_rows))
+impl BatchInspector for StreamingWindowOutput {
+    fn execute(&self, execution: PartitionExecution<'_>) -> Result<SendableRecordBatchStream> {
+        let (partition, batch_rows) = (execution.partition, execution.batch_rows());
+        let (states, shared_states) = (self.0.clone(), self.0.clone());
+        let rows = execution.execute_with(move |batch| {
+            check_row_size(CopySize::of_batch(&batch).max_row, batch_rows)?;
+            states[partition].record_output(&batch);
+            Ok(slice_batch(&batch, batch_rows))
         })?;
-        // All rows are answered, and whoever asks for more is done with them.
+        // All rows have been emitted, and a consumer that polls again has finished with them.
         let end = stream::poll_fn(move |_| {
-            same[partition].held.free();
+            shared_states[partition].reservation.free();
             Poll::Ready(None)
         });
         Ok(Box::pin(RecordBatchStreamAdapter::new(rows.schema(), rows.chain(end))))
     }
 }
 
-/// One partition of that step.
+/// Memory accounting for one output partition of a streaming window operator.
 #[derive(Debug)]
-struct Running {
-    functions: Vec<Large>,
-    /// Whether the rows of one PARTITION BY come together.
+struct StreamingWindowState {
+    functions: Vec<LargeWindowFunction>,
+    /// Whether the rows of each window partition are contiguous.
     is_sorted: bool,
-    held: MemoryReservation,
-    waiting: Mutex<Waiting>,
+    reservation: MemoryReservation,
+    pending: Mutex<PendingRows>,
 }
 
-/// Rows that have come and are not answered yet.
+/// Rows that the operator has received but not yet emitted.
 #[derive(Debug, Default)]
-struct Waiting {
-    /// How many came at once, and what the functions take of them.
-    pieces: VecDeque<(usize, usize)>,
-    /// Bytes of a row that was answered. The next may take what waits besides, and no more.
-    widest: usize,
-    /// Bytes of the largest values so far that the functions may repeat.
+struct PendingRows {
+    /// Row count and collected bytes of each input chunk.
+    chunks: VecDeque<(usize, usize)>,
+    /// Size of an emitted row. The next row is at most this large plus the pending collected bytes.
+    max_row_bytes: usize,
+    /// Size of the largest values so far that the functions may repeat.
     repeated: usize,
-    /// Rows and bytes of all pieces.
+    /// Total rows of all chunks; `collected_bytes` is their total size.
     rows: usize,
-    taken: usize,
+    collected_bytes: usize,
 }
 
-impl Running {
-    fn new(functions: Vec<Large>, is_sorted: bool, pool: &Arc<dyn MemoryPool>) -> Running {
-        let held = MemoryConsumer::new("BoundedWindowAggExec").register(pool);
-        Running { functions, is_sorted, held, waiting: Mutex::default() }
+impl StreamingWindowState {
+    fn new(functions: Vec<LargeWindowFunction>, is_sorted: bool, pool: &Arc<dyn MemoryPool>) -> StreamingWindowState {
+        let reservation = MemoryConsumer::new("BoundedWindowAggExec").register(pool);
+        StreamingWindowState { functions, is_sorted, reservation, pending: Mutex::default() }
     }
 
-    /// What the functions collect of these rows.
-    fn taken(&self, batch: &RecordBatch) -> Result<usize> {
-        self.functions.iter().filter(|function| function.collects).map(|function| function.kept(batch).map(|bytes| bytes.all)).sum()
+    /// Returns the number of bytes that the functions collect from `batch`.
+    fn collected_size(&self, batch: &RecordBatch) -> Result<usize> {
+        self.functions
+            .iter()
+            .filter(|function| function.collects)
+            .map(|function| function.distinct_argument_size(batch).map(|bytes| bytes.total))
+            .sum()
     }
 
-    /// How many of these rows may come at once.
-    fn rows_at_once(&self, batch: &RecordBatch) -> Result<usize> {
-        let repeated = self.functions.iter().map(|function| function.widest_repeated(batch)).sum::<Result<usize>>()?;
-        let taken = self.taken(batch)?;
-        let mut waiting = self.waiting.lock();
-        waiting.repeated = waiting.repeated.max(repeated);
-        Ok((AIM_BYTES / (waiting.widest + waiting.repeated + taken).max(1)).max(1))
+    /// Returns the number of rows of `batch` that may be admitted at once.
+    fn admissible_rows(&self, batch: &RecordBatch) -> Result<usize> {
+        let repeated = self.functions.iter().map(|function| function.max_repeated_size(batch)).sum::<Result<usize>>()?;
+        let collected_bytes = self.collected_size(batch)?;
+        let mut pending = self.pending.lock();
+        pending.repeated = pending.repeated.max(repeated);
+        Ok((TARGET_BATCH_BYTES / (pending.max_row_bytes + pending.repeated + collected_bytes).max(1)).max(1))
     }
 
-    /// Rows come. Where more wait than should be answered at once, memory is asked for: for their values, and for the column of them.
-    fn come(&self, piece: &RecordBatch) -> Result<()> {
-        let taken = self.taken(piece)?;
-        let mut waiting = self.waiting.lock();
-        waiting.pieces.push_back((piece.num_rows(), taken));
-        waiting.rows += piece.num_rows();
-        waiting.taken += taken;
-        let given = waiting.rows.saturating_mul(waiting.widest + waiting.repeated + waiting.taken);
-        self.held.try_resize(if given > AIM_BYTES { given.saturating_mul(2) } else { 0 })
+    /// Records an input chunk. If the pending output exceeds the target batch size, reserves twice
+    /// its size: for the individual values and for the array built from them.
+    fn record_input(&self, chunk: &RecordBatch) -> Result<()> {
+        let collected_bytes = self.collected_size(chunk)?;
+        let mut pending = self.pending.lock();
+        pending.chunks.push_back((chunk.num_rows(), collected_bytes));
+        pending.rows += chunk.num_rows();
+        pending.collected_bytes += collected_bytes;
+        let output_bytes = pending.rows.saturating_mul(pending.max_row_bytes + pending.repeated + pending.collected_bytes);
+        self.reservation.try_resize(if output_bytes > TARGET_BATCH_BYTES { output_bytes.saturating_mul(2) } else { 0 })
     }
 
-    /// Rows are answered, in their order.
-    fn answered(&self, batch: &RecordBatch) {
-        let waiting = &mut *self.waiting.lock();
-        let mut answered = batch.num_rows();
-        while let Some((rows, taken)) = waiting.pieces.front_mut()
-            && answered > 0
+    /// Records emitted rows, which leave in input order.
+    fn record_output(&self, batch: &RecordBatch) {
+        let pending = &mut *self.pending.lock();
+        let mut remaining = batch.num_rows();
+        while let Some((rows, collected_bytes)) = pending.chunks.front_mut()
+            && remaining > 0
         {
-            let of_them = answered.min(*rows);
-            (answered, *rows, waiting.rows) = (answered - of_them, *rows - of_them, waiting.rows - of_them);
+            let consumed = remaining.min(*rows);
+            (remaining, *rows, pending.rows) = (remaining - consumed, *rows - consumed, pending.rows - consumed);
             if *rows == 0 {
-                waiting.taken -= *taken;
-                waiting.pieces.pop_front();
+                pending.collected_bytes -= *collected_bytes;
+                pending.chunks.pop_front();
             }
         }
         if self.functions.iter().any(|function| function.collects) {
-            let widest = Bytes::of_rows(batch).widest;
-            waiting.widest = if self.is_sorted { widest } else { widest.max(waiting.widest) };
+            let max_row_bytes = CopySize::of_batch(batch).max_row;
+            pending.max_row_bytes = if self.is_sorted { max_row_bytes } else { max_row_bytes.max(pending.max_row_bytes) };
         }
     }
 }
 
-/// Asks for the memory of rows that are held until the last has come, and of what is going to be said of each.
+/// Reserves memory for the rows that `WindowAggExec` buffers and for the results that it will
+/// compute.
 #[derive(Clone, Debug)]
-struct Whole {
-    held: Arc<MemoryReservation>,
-    /// What makes a partition; its rows come together.
+struct BufferedWindowInput {
+    reservation: Arc<MemoryReservation>,
+    /// The `PARTITION BY` expressions. The rows of each partition are contiguous.
     keys: Vec<Arc<dyn PhysicalExpr>>,
-    large: Vec<Large>,
+    large_functions: Vec<LargeWindowFunction>,
 }
 
-/// The partition that came last.
+/// The most recent window partition.
 #[derive(Default)]
-struct Partition {
+struct CurrentPartition {
     key: Vec<ScalarValue>,
     rows: usize,
-    /// Bytes of the largest values that the functions may repeat in it.
+    /// Size of the largest values in this partition that the functions may repeat.
     repeated: usize,
 }
 
-impl Watch for Whole {
-    fn rows(&self, run: Run<'_>) -> Result<SendableRecordBatchStream> {
-        let (whole, mut last, batch_rows) = (self.clone(), Partition::default(), run.batch_rows());
-        run.passed(move |batch| {
-            whole.hold(&batch, &mut last)?;
-            Ok(sliced(&batch, batch_rows))
+impl BatchInspector for BufferedWindowInput {
+    fn execute(&self, execution: PartitionExecution<'_>) -> Result<SendableRecordBatchStream> {
+        let (inspector, mut last, batch_rows) = (self.clone(), CurrentPartition::default(), execution.batch_rows());
+        execution.execute_with(move |batch| {
+            inspector.reserve(&batch, &mut last)?;
+            Ok(slice_batch(&batch, batch_rows))
         })
     }
 }
 
-impl Whole {
-    fn hold(&self, batch: &RecordBatch, last: &mut Partition) -> Result<()> {
-        // Before they are put together, and then once more.
-        let mut bytes = 2 * bytes_held(batch);
-        if !self.large.is_empty() && batch.num_rows() > 0 {
-            let repeated = self.large.iter().map(|function| function.widest_repeated(batch)).sum::<Result<usize>>()?;
-            let (pairs, copies) = self.grown(batch, repeated, last)?;
+impl BufferedWindowInput {
+    fn reserve(&self, batch: &RecordBatch, last: &mut CurrentPartition) -> Result<()> {
+        // The rows are held twice: as input batches and concatenated.
+        let mut bytes = 2 * retained_bytes(batch);
+        if !self.large_functions.is_empty() && batch.num_rows() > 0 {
+            let repeated = self.large_functions.iter().map(|function| function.max_repeated_size(batch)).sum::<Result<usize>>()?;
+            let (pairs, copies) = self.growth(batch, repeated, last)?;
             bytes = bytes.saturating_add(copies);
-            for function in &self.large {
-                let given = function.taken(batch)?.all;
-                bytes = bytes.saturating_add(if function.collects { pairs.saturating_mul(given / batch.num_rows()) } else { given });
+            for function in &self.large_functions {
+                let argument_bytes = function.argument_size(batch)?.total;
+                bytes = bytes.saturating_add(if function.collects {
+                    pairs.saturating_mul(argument_bytes / batch.num_rows())
+                } else {
+                    argument_bytes
+                });
             }
         }
-        self.held.try_grow(bytes)
+        self.reservation.try_grow(bytes)
     }
 
-    /// By how much these rows let two sums over all partitions grow. That of their squares: each row gets a value from each of its partition.
-    /// And that of the bytes of copies: each may get the largest, which among these takes `repeated`.
-    fn grown(&self, batch: &RecordBatch, repeated: usize, last: &mut Partition) -> Result<(usize, usize)> {
-        let keys = values(&self.keys, batch)?;
-        let all = 0..batch.num_rows();
-        let partitions = if keys.is_empty() { Vec::from([all]) } else { partition(&keys)?.ranges() };
+    /// Returns how much `batch` increases two sums over all partitions. The first is the sum of
+    /// squared row counts, since each row may collect a value from every row of its partition. The
+    /// second is the size of the copies, since each row may receive the largest value, which in
+    /// this batch takes `repeated` bytes.
+    fn growth(&self, batch: &RecordBatch, repeated: usize, last: &mut CurrentPartition) -> Result<(usize, usize)> {
+        let keys = evaluate_all(&self.keys, batch)?;
+        let all_rows = 0..batch.num_rows();
+        let partitions = if keys.is_empty() { Vec::from([all_rows]) } else { partition(&keys)?.ranges() };
         let (mut pairs, mut copies) = (0, 0);
         for rows in partitions {
             let key = keys.iter().map(|column| ScalarValue::try_from_array(column, rows.start)).collect::<Result<Vec<_>>>()?;
             if key != last.key {
-                *last = Partition { key, ..Partition::default() };
+                *last = CurrentPartition { key, ..CurrentPartition::default() };
             }
             let before = last.rows * last.repeated;
             pairs += rows.len() * (2 * last.rows + rows.len());
@@ -329,20 +356,20 @@ impl Whole {
     }
 }
 
-/// The rows that come from such a step: with them this is held.
+/// Keeps the reservation alive for as long as the output stream of `WindowAggExec`.
 #[derive(Debug)]
-struct Holding(Arc<MemoryReservation>);
+struct HoldReservation(Arc<MemoryReservation>);
 
-impl Watch for Holding {
-    fn rows(&self, run: Run<'_>) -> Result<SendableRecordBatchStream> {
-        let (held, batch_rows) = (self.0.clone(), run.batch_rows());
-        run.passed(move |batch| {
-            tracing::trace!(bytes = held.size(), "window functions have ended");
-            Ok(sliced(&batch, batch_rows))
+impl BatchInspector for HoldReservation {
+    fn execute(&self, execution: PartitionExecution<'_>) -> Result<SendableRecordBatchStream> {
+        let (reservation, batch_rows) = (self.0.clone(), execution.batch_rows());
+        execution.execute_with(move |batch| {
+            tracing::trace!(bytes = reservation.size(), "window evaluation finished");
+            Ok(slice_batch(&batch, batch_rows))
         })
     }
 }
 
-fn values(expressions: &[Arc<dyn PhysicalExpr>], batch: &RecordBatch) -> Result<Vec<ArrayRef>> {
+fn evaluate_all(expressions: &[Arc<dyn PhysicalExpr>], batch: &RecordBatch) -> Result<Vec<ArrayRef>> {
     expressions.iter().map(|expression| expression.evaluate(batch)?.into_array(batch.num_rows())).collect()
 }

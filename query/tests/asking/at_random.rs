@@ -1,15 +1,15 @@
-//! Random points, flushes and compactions: the quick ways and the slow one must agree after every step, and
-//! `latest(TABLE)` with the SQL that says the same.
+//! Randomized writes, flushes and compactions. After every step, optimized and unoptimized plans
+//! must agree, and `latest(TABLE)` must match the equivalent SQL.
 
-use query::{RunOptions, Shortcuts};
+use query::{Optimizations, RunOptions};
 
-use crate::node::Node;
-use crate::plans::{OF_ONE_DEVICE, asked};
+use crate::node::TestNode;
+use crate::plans::{SINGLE_DEVICE_TEMPLATES, render_query};
 
-/// A generator that needs no crate: the same numbers from the same seed.
-struct Chance(u64);
+/// Deterministic linear congruential generator.
+struct TestRng(u64);
 
-impl Chance {
+impl TestRng {
     fn below(&mut self, n: u64) -> u64 {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) % n
@@ -23,16 +23,17 @@ impl Chance {
         if self.below(3) > 0 {
             series += &format!(",os={}", ["a", "b"][self.below(2) as usize]);
         }
-        // Few instants, so that rows are written again; two days, so that files are cut.
+        // Use few distinct timestamps to cause overwrites, spread over two days to produce several
+        // files.
         let time = self.below(40) as i64 * 3_600_000_000_000 - 3_600_000_000_000;
         let fields = [format!("v={}", self.below(100)), format!("n={}i", self.below(100)), format!("s=\"x{}\"", self.below(9))];
-        let keep = 1 + self.below(7);
-        let fields: Vec<String> = fields.into_iter().enumerate().filter(|(i, _)| keep >> i & 1 == 1).map(|(_, f)| f).collect();
+        let field_mask = 1 + self.below(7);
+        let fields: Vec<String> = fields.into_iter().enumerate().filter(|(i, _)| field_mask >> i & 1 == 1).map(|(_, f)| f).collect();
         format!("{series} {} {time}", fields.join(","))
     }
 }
 
-const QUESTIONS: [&str; 20] = [
+const QUERIES: [&str; 20] = [
     "SELECT * FROM phone ORDER BY device_id, os, time",
     "SELECT * FROM latest(phone) ORDER BY device_id, os",
     "SELECT count(*), count(v), sum(n), min(time), max(s) FROM phone",
@@ -60,26 +61,27 @@ const LATEST_IN_SQL: &str = "SELECT time, device_id, os, v, n, s FROM (SELECT *,
                              time DESC) AS k FROM phone) WHERE k = 1 ORDER BY device_id, os";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn quick_and_slow_ways_agree_after_every_step() {
+async fn optimized_and_unoptimized_plans_agree_after_every_step() {
     for seed in [1, 2] {
-        let node = Node::start().await;
-        let (mut chance, mut hours) = (Chance(seed), Chance(seed + 2));
+        let node = TestNode::start().await;
+        let (mut rng, mut param_rng) = (TestRng(seed), TestRng(seed + 2));
         node.write("phone,device_id=p0,os=a v=0,n=0i,s=\"x\" 0").await;
         for step in 0..6 {
-            let points: Vec<String> = (0..1 + chance.below(30)).map(|_| chance.point()).collect();
+            let points: Vec<String> = (0..1 + rng.below(30)).map(|_| rng.point()).collect();
             node.write(&points.join("\n")).await;
-            match chance.below(8) {
-                0 | 1 => drop(node.ask("FLUSH").await),
-                2 => drop(node.ask("COMPACT").await),
+            match rng.below(8) {
+                0 | 1 => drop(node.query("FLUSH").await),
+                2 => drop(node.query("COMPACT").await),
                 _ => {}
             }
-            let of_one = OF_ONE_DEVICE.map(|question| asked(question, hours.below(6), hours.below(20), 10 + hours.below(30)));
-            for sql in QUESTIONS.into_iter().chain(of_one.iter().map(String::as_str)) {
-                let slow = RunOptions { shortcuts: Shortcuts::Off, ..RunOptions::default() };
-                let (quick, slow) = (node.ask(sql).await, node.csv(sql, slow).await.unwrap());
-                assert_eq!(quick, slow, "seed {seed}, step {step}: {sql}");
+            let device_queries = SINGLE_DEVICE_TEMPLATES
+                .map(|template| render_query(template, param_rng.below(6), param_rng.below(20), 10 + param_rng.below(30)));
+            for sql in QUERIES.into_iter().chain(device_queries.iter().map(String::as_str)) {
+                let unoptimized = RunOptions { optimizations: Optimizations::Off, ..RunOptions::default() };
+                let (optimized, unoptimized) = (node.query(sql).await, node.try_query(sql, unoptimized).await.unwrap());
+                assert_eq!(optimized, unoptimized, "seed {seed}, step {step}: {sql}");
             }
-            assert_eq!(node.ask(LATEST).await, node.ask(LATEST_IN_SQL).await, "seed {seed}, step {step}");
+            assert_eq!(node.query(LATEST).await, node.query(LATEST_IN_SQL).await, "seed {seed}, step {step}");
         }
         node.cluster.shutdown().await;
     }

@@ -1,5 +1,6 @@
-//! What people of this field ask, in the words of other databases' benchmarks and manuals (TSBS, ClickHouse, QuestDB, TimescaleDB):
-//! the answers are those of DataFusion alone over the same rows, wherever these lie.
+//! Typical time-series queries from the benchmarks and manuals of TSBS, ClickHouse, QuestDB and
+//! TimescaleDB. The results must match stock DataFusion on the same rows, wherever the rows are
+//! stored.
 
 use std::sync::Arc;
 
@@ -7,15 +8,16 @@ use datafusion::common::DataFusionError;
 use datafusion::datasource::MemTable;
 use datafusion::execution::context::SessionContext;
 use datafusion::prelude::SessionConfig;
-use query::{Format, RunOptions, Shortcuts};
+use query::{Format, Optimizations, RunOptions};
 
-use crate::fleet::Fleet;
-use crate::node::{Node, stale};
+use crate::fleet::TestCluster;
+use crate::node::{TestNode, with_stale_values};
 
 const TABLES: [&str; 4] = ["cpu", "readings", "diagnostics", "trades"];
 
-const QUESTIONS: [&str; 75] = [
-    // TSBS, devops: single-groupby, cpu-max-all, double-groupby, high-cpu, groupby-orderby-limit, lastpoint.
+const QUERIES: [&str; 75] = [
+    // TSBS, devops: single-groupby, cpu-max-all, double-groupby, high-cpu, groupby-orderby-limit,
+    // lastpoint.
     "SELECT date_bin(INTERVAL '1 minute', time) AS minute, max(usage_user) AS m FROM cpu WHERE hostname = 'host_3' AND time >= '2026-01-01T00:10:00Z' AND time < '2026-01-01T01:10:00Z' GROUP BY minute ORDER BY minute",
     "SELECT date_trunc('hour', time) AS hour, max(usage_user), max(usage_system), max(usage_idle), max(n) FROM cpu WHERE hostname IN ('host_1', 'host_5', 'host_7') GROUP BY hour ORDER BY hour",
     "SELECT date_trunc('hour', time) AS hour, hostname, avg(usage_user) AS mean FROM cpu WHERE time >= '2026-01-01' AND time < '2026-01-02' GROUP BY hour, hostname ORDER BY hour, hostname",
@@ -38,7 +40,8 @@ const QUESTIONS: [&str; 75] = [
     "SELECT a.device_id, a.t, a.v, b.s FROM (SELECT device_id, date_bin(INTERVAL '30 minutes', time) AS t, avg(velocity) AS v FROM readings GROUP BY device_id, t) a FULL JOIN (SELECT device_id, date_bin(INTERVAL '30 minutes', time) AS t, sum(status) AS s FROM diagnostics GROUP BY device_id, t) b USING (device_id, t) ORDER BY 1, 2, 3, 4",
     "SELECT device_id FROM readings EXCEPT SELECT device_id FROM diagnostics ORDER BY 1",
     "SELECT device_id FROM readings INTERSECT SELECT device_id FROM diagnostics WHERE status = 1 ORDER BY 1",
-    // QuestDB: trades, SAMPLE BY and LATEST ON in standard words, ASOF by a window.
+    // QuestDB: trades, with `SAMPLE BY` and `LATEST ON` in standard SQL and `ASOF` as a window
+    // function.
     "SELECT date_bin(INTERVAL '15 minutes', time) AS t, symbol, first_value(price ORDER BY time) AS open, max(price) AS high, min(price) AS low, last_value(price ORDER BY time) AS close, sum(amount) AS volume FROM trades GROUP BY t, symbol ORDER BY t, symbol",
     "SELECT symbol, side, sum(price * amount) / sum(amount) AS vwap FROM trades GROUP BY symbol, side ORDER BY symbol, side",
     "SELECT time, symbol, price, avg(price) OVER (PARTITION BY symbol ORDER BY time ROWS BETWEEN 3 PRECEDING AND CURRENT ROW) AS moving FROM trades ORDER BY symbol, time LIMIT 50",
@@ -47,7 +50,7 @@ const QUESTIONS: [&str; 75] = [
     "SELECT symbol, count(*) AS n FROM trades WHERE side = 'buy' AND date_part('hour', time) = 1 GROUP BY symbol ORDER BY n DESC, symbol",
     "SELECT side, symbol, time, price FROM (SELECT *, rank() OVER (PARTITION BY side, symbol ORDER BY price DESC, time) AS r FROM trades) WHERE r <= 2 ORDER BY side, symbol, r",
     "SELECT t.time, t.symbol, t.price, (SELECT max(q.price) FROM trades q WHERE q.symbol = t.symbol AND q.side = 'sell') AS best FROM trades t WHERE t.side = 'buy' ORDER BY t.time, t.symbol LIMIT 9",
-    // TimescaleDB: time buckets, percentiles, histograms, gaps, increases of counters.
+    // TimescaleDB: time buckets, percentiles, histograms, gaps and counter increases.
     "SELECT approx_percentile_cont(usage_user, 0.95) BETWEEN 80 AND 100 AS p95, median(usage_user) AS m FROM cpu",
     "SELECT hostname, median(usage_user) AS m, percentile_cont(0.25) WITHIN GROUP (ORDER BY usage_user) AS q FROM cpu GROUP BY hostname ORDER BY hostname",
     "SELECT floor(usage_user / 10) * 10 AS bin, count(*) AS n, count(*) * 100 / sum(count(*)) OVER () AS percent FROM cpu GROUP BY bin ORDER BY bin",
@@ -58,7 +61,7 @@ const QUESTIONS: [&str; 75] = [
     "SELECT time, device_id, coalesce(velocity, last_value(velocity) IGNORE NULLS OVER (PARTITION BY device_id ORDER BY time)) AS carried FROM readings ORDER BY device_id, time LIMIT 60",
     "SELECT round(corr(usage_user, usage_system), 6) AS c, round(stddev(usage_user), 6) AS s, round(var_pop(usage_idle), 6) AS v, round(regr_slope(usage_user, usage_system), 6) AS r FROM cpu",
     "SELECT device_id, round(covar_samp(latitude, longitude), 6) AS c FROM readings GROUP BY device_id ORDER BY device_id",
-    // ClickHouse: distinct counts, arrays, conditions, text, top n, totals.
+    // ClickHouse: distinct counts, arrays, conditionals, strings, top-n and totals.
     "SELECT approx_distinct(hostname) AS a, count(DISTINCT region) AS r, count(DISTINCT hostname) AS h, sum(DISTINCT n) AS s FROM cpu",
     "SELECT region, array_agg(DISTINCT hostname ORDER BY hostname) AS hosts FROM cpu GROUP BY region ORDER BY region",
     "SELECT region, array_to_string(array_agg(DISTINCT os ORDER BY os), '+') AS systems, string_agg(DISTINCT os, '/' ORDER BY os) AS same FROM cpu GROUP BY region ORDER BY region",
@@ -97,8 +100,8 @@ const QUESTIONS: [&str; 75] = [
     "SELECT max(usage_user) - min(usage_user) AS range, avg(usage_user) FILTER (WHERE os = 'debian') AS d FROM cpu WHERE NOT (region = 'eu-1' OR region IS NULL)",
 ];
 
-/// The same in our own words, and what they stand for.
-const OURS: [(&str, &str); 5] = [
+/// Queries that use alluvium's extensions, each with its equivalent for stock DataFusion.
+const EXTENSION_QUERIES: [(&str, &str); 5] = [
     (
         "SELECT time AT TIME ZONE 'Europe/Berlin' AS local, hostname FROM cpu WHERE hostname = 'host_1' ORDER BY time LIMIT 3",
         "SELECT time AS local, hostname FROM cpu WHERE hostname = 'host_1' ORDER BY time LIMIT 3",
@@ -121,17 +124,18 @@ const OURS: [(&str, &str); 5] = [
     ),
 ];
 
-/// Lines of all tables. Fractions are such that sums are the same in whatever order.
+/// Returns line protocol for all tables. The fractions are exact in binary, so sums do not depend
+/// on order.
 fn lines() -> String {
     const MINUTE: i64 = 60_000_000_000;
     const START: i64 = 1_767_225_600_000_000_000;
     let mut lines = Vec::new();
     for i in 0..1_440_i64 {
-        let (host, at) = (i % 12, START + i / 12 * MINUTE + i % 12);
+        let (host, timestamp) = (i % 12, START + i / 12 * MINUTE + i % 12);
         let (region, os) = (["eu-1", "us-1", "us-2"][(host % 3) as usize], ["ubuntu", "debian"][(host % 2) as usize]);
         let (user, system) = ((i * 37) % 397, (i * 11) % 199);
         lines.push(format!(
-            "cpu,hostname=host_{host},region={region},os={os} usage_user={},usage_system={},usage_idle={},n={}i {at}",
+            "cpu,hostname=host_{host},region={region},os={os} usage_user={},usage_system={},usage_idle={},n={}i {timestamp}",
             user as f64 / 4.0,
             system as f64 / 4.0,
             (800 - user - system) as f64 / 8.0,
@@ -140,23 +144,23 @@ fn lines() -> String {
     }
     for i in 0..900_i64 {
         let (truck, minute) = (i % 9, i / 9);
-        // One that is silent for a while.
+        // One truck stops reporting for a while.
         if truck == 4 && (20..40).contains(&minute) {
             continue;
         }
-        let at = START + minute * MINUTE + truck * 1_000_000;
-        let fleet = ["South", "North", "West"][(truck % 3) as usize];
+        let timestamp = START + minute * MINUTE + truck * 1_000_000;
+        let test_cluster = ["South", "North", "West"][(truck % 3) as usize];
         let driver = if truck == 8 { String::new() } else { format!(",driver=driver{}", truck % 5) };
         let velocity = if i % 13 == 0 { String::new() } else { format!("velocity={},", (minute / 10 + truck) % 4 * 8) };
         lines.push(format!(
-            "readings,device_id=truck_{truck},fleet={fleet}{driver} {velocity}latitude={},longitude={},fuel_consumption={} {at}",
+            "readings,device_id=truck_{truck},fleet={test_cluster}{driver} {velocity}latitude={},longitude={},fuel_consumption={} {timestamp}",
             (i % 90) as f64 / 2.0,
             ((i * 7) % 180) as f64 / 4.0,
             (i % 40) as f64 / 2.0,
         ));
         if truck < 7 && minute % 5 == 0 {
             lines.push(format!(
-                "diagnostics,device_id=truck_{truck},fleet={fleet},model={} fuel_state={},current_load={},status={}i {at}",
+                "diagnostics,device_id=truck_{truck},fleet={test_cluster},model={} fuel_state={},current_load={},status={}i {timestamp}",
                 ["F-150", "G-2000"][(truck % 2) as usize],
                 (100 - minute) as f64 / 128.0,
                 (i * 31) % 2_000,
@@ -165,73 +169,77 @@ fn lines() -> String {
         }
     }
     for i in 0..300_i64 {
-        let at = START + i * 30_000_000_000;
+        let timestamp = START + i * 30_000_000_000;
         let symbol = ["BTC-USD", "ETH-USD", "SOL-USD"][(i % 3) as usize];
         let side = ["buy", "sell"][((i / 3) % 2) as usize];
-        lines.push(format!("trades,symbol={symbol},side={side} price={},amount={} {at}", 1_000 + (i * 17) % 64, (i % 8 + 1) as f64 / 8.0));
+        lines.push(format!(
+            "trades,symbol={symbol},side={side} price={},amount={} {timestamp}",
+            1_000 + (i * 17) % 64,
+            (i % 8 + 1) as f64 / 8.0
+        ));
     }
     lines.join("\n")
 }
 
-/// DataFusion without us, over the same rows.
-async fn alone(node: &Node) -> SessionContext {
+/// Returns a stock DataFusion session over the same rows.
+async fn reference_context(node: &TestNode) -> SessionContext {
     let mut config = SessionConfig::new().with_target_partitions(3);
     config.options_mut().sql_parser.enable_ident_normalization = false;
     let context = SessionContext::new_with_config(config);
     for table in TABLES {
-        let answer = node.engine.run("default", &format!("SELECT * FROM {table}"), RunOptions::default()).await.unwrap();
-        let schema = answer.schema().clone();
-        let rows = answer.collect().await.unwrap();
+        let result = node.engine.run("default", &format!("SELECT * FROM {table}"), RunOptions::default()).await.unwrap();
+        let schema = result.schema().clone();
+        let rows = result.collect().await.unwrap();
         context.register_table(table, Arc::new(MemTable::try_new(schema, vec![rows]).unwrap())).unwrap();
     }
     context
 }
 
-async fn expected(context: &SessionContext, sql: &str) -> Result<String, DataFusionError> {
+async fn reference_csv(context: &SessionContext, sql: &str) -> Result<String, DataFusionError> {
     let frame = context.sql(sql).await?;
     let schema = Arc::new(frame.schema().as_arrow().clone());
     let rows = frame.collect().await?;
     Ok(String::from_utf8(Format::Csv.write(&schema, &rows).unwrap()).unwrap())
 }
 
-/// Asks all; tells what is not as it should be.
-async fn compare(node: &Node, context: &SessionContext, place: &str) -> Vec<String> {
-    let mut wrong = Vec::new();
-    for (ours, theirs) in QUESTIONS.iter().map(|sql| (*sql, *sql)).chain(OURS) {
-        let expected = match expected(context, theirs).await {
+/// Runs all queries and returns a description of each mismatch.
+async fn compare(node: &TestNode, context: &SessionContext, location: &str) -> Vec<String> {
+    let mut mismatches = Vec::new();
+    for (sql, reference_sql) in QUERIES.iter().map(|sql| (*sql, *sql)).chain(EXTENSION_QUERIES) {
+        let expected = match reference_csv(context, reference_sql).await {
             Ok(expected) => expected,
             Err(e) => {
-                wrong.push(format!("DataFusion itself\n{theirs}\n{e}"));
+                mismatches.push(format!("stock DataFusion failed\n{reference_sql}\n{e}"));
                 continue;
             }
         };
-        for shortcuts in [Shortcuts::On, Shortcuts::Off] {
-            match node.csv(ours, RunOptions { shortcuts, ..RunOptions::default() }).await {
-                Ok(answer) if answer == expected => {}
-                Ok(answer) => wrong.push(format!("{place}, {shortcuts:?}\n{ours}\nexpected:\n{expected}\ngot:\n{answer}")),
-                Err(e) => wrong.push(format!("{place}, {shortcuts:?}\n{ours}\n{e}")),
+        for optimizations in [Optimizations::On, Optimizations::Off] {
+            match node.try_query(sql, RunOptions { optimizations, ..RunOptions::default() }).await {
+                Ok(result) if result == expected => {}
+                Ok(result) => mismatches.push(format!("{location}, {optimizations:?}\n{sql}\nexpected:\n{expected}\ngot:\n{result}")),
+                Err(e) => mismatches.push(format!("{location}, {optimizations:?}\n{sql}\n{e}")),
             }
         }
     }
-    wrong
+    mismatches
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn questions_of_the_field_have_datafusions_answers() {
-    let node = Node::start().await;
+async fn typical_queries_match_stock_datafusion() {
+    let node = TestNode::start().await;
     let lines = lines();
     node.write(&lines).await;
-    let context = alone(&node).await;
-    let mut wrong = compare(&node, &context, "memory").await;
-    node.write(&stale(&lines)).await;
-    node.ask("FLUSH").await;
+    let context = reference_context(&node).await;
+    let mut mismatches = compare(&node, &context, "memory").await;
+    node.write(&with_stale_values(&lines)).await;
+    node.query("FLUSH").await;
     node.write(&lines).await;
-    wrong.extend(compare(&node, &context, "memory over files").await);
-    let fleet = Fleet::start(&["ingest,storage,query", "storage", "query"], 4, 1).await;
-    fleet.node(2).write(&lines).await;
-    fleet.node(0).ask("FLUSH").await;
-    wrong.extend(compare(fleet.node(2), &context, "nodes").await);
-    fleet.end().await;
+    mismatches.extend(compare(&node, &context, "memory over files").await);
+    let test_cluster = TestCluster::start(&["ingest,storage,query", "storage", "query"], 4, 1).await;
+    test_cluster.node(2).write(&lines).await;
+    test_cluster.node(0).query("FLUSH").await;
+    mismatches.extend(compare(test_cluster.node(2), &context, "nodes").await);
+    test_cluster.shutdown().await;
     node.cluster.shutdown().await;
-    assert!(wrong.is_empty(), "{} answers are wrong:\n\n{}", wrong.len(), wrong.join("\n\n"));
+    assert!(mismatches.is_empty(), "{} results differ:\n\n{}", mismatches.len(), mismatches.join("\n\n"));
 }

@@ -1,73 +1,74 @@
-//! Several nodes in one process, with real connections between them on loopback.
+//! A multi-node test cluster in one process, connected over loopback.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use cluster::peer::{PeerDoor, PeerSecurity, serve};
+use cluster::peer::{PeerSecurity, PeerServer, serve};
 use cluster::{PeerOptions, Roles};
 use model::{NodeId, ShardId};
 use parking_lot::Mutex;
 use query::{PeerService, QueryOptions};
 use tokio::sync::watch;
 
-use crate::node::{Made, Node};
+use crate::node::{NodeConfig, TestNode};
 
-/// Nothing here takes so long unless it never comes.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Timeout for conditions that should hold almost immediately.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The nodes of a cluster; those that were killed are gone.
-pub(crate) struct Fleet {
-    nodes: Vec<Option<Node>>,
-    closing: Vec<watch::Sender<bool>>,
-    doors: Arc<Doors>,
+/// The nodes of a test cluster. Killed nodes are `None`.
+pub(crate) struct TestCluster {
+    nodes: Vec<Option<TestNode>>,
+    shutdown_senders: Vec<watch::Sender<bool>>,
+    interceptor: Arc<RequestInterceptor>,
 }
 
-/// What passes the doors of all nodes' queries.
+/// Records, and optionally redirects, the peer query requests of all nodes.
 #[derive(Default)]
-struct Doors {
-    asked: Mutex<Vec<String>>,
-    /// A path that the nodes do not know.
-    unknown: OnceLock<&'static str>,
+struct RequestInterceptor {
+    paths: Mutex<Vec<String>>,
+    /// A path that the nodes treat as unknown.
+    disabled_path: OnceLock<&'static str>,
 }
 
-impl Doors {
-    fn pass<B>(&self, mut request: http::Request<B>) -> http::Request<B> {
+impl RequestInterceptor {
+    fn intercept<B>(&self, mut request: http::Request<B>) -> http::Request<B> {
         let path = request.uri().path().to_owned();
-        if self.unknown.get() == Some(&path.as_str()) {
-            *request.uri_mut() = http::Uri::from_static("/query/v1/of-a-later-program");
+        if self.disabled_path.get() == Some(&path.as_str()) {
+            *request.uri_mut() = http::Uri::from_static("/query/v1/unknown-path");
         }
-        self.asked.lock().push(path);
+        self.paths.lock().push(path);
         request
     }
 }
 
-impl Fleet {
-    /// A cluster of so many shards, each with so many replicas, on nodes with these roles.
-    pub(crate) async fn start(roles: &[&str], shards: u32, replicas: u32) -> Fleet {
-        Fleet::with(roles, shards, replicas, |_| {}).await
+impl TestCluster {
+    /// Starts one node per entry of `roles`, with the given number of shards and replicas per
+    /// shard.
+    pub(crate) async fn start(roles: &[&str], shards: u32, replicas: u32) -> TestCluster {
+        TestCluster::start_with(roles, shards, replicas, |_| {}).await
     }
 
-    /// The same, with queries bounded otherwise.
-    pub(crate) async fn with(roles: &[&str], shards: u32, replicas: u32, bound: impl Fn(&mut QueryOptions)) -> Fleet {
+    /// Like [`TestCluster::start`], with custom query options.
+    pub(crate) async fn start_with(roles: &[&str], shards: u32, replicas: u32, configure: impl Fn(&mut QueryOptions)) -> TestCluster {
         let roles: Vec<Roles> = roles.iter().map(|r| r.parse().unwrap()).collect();
         let listeners: Vec<_> = roles.iter().map(|_| std::net::TcpListener::bind("127.0.0.1:0").unwrap()).collect();
         let addresses: Vec<String> = listeners.iter().map(|l| l.local_addr().unwrap().to_string()).collect();
-        let expect = roles.iter().filter(|r| r.storage).count() as u32;
-        let (mut closing, mut starting) = (Vec::new(), Vec::new());
-        let doors = Arc::<Doors>::default();
+        let voters = roles.iter().filter(|r| r.storage).count() as u32;
+        let (mut shutdown_senders, mut starting) = (Vec::new(), Vec::new());
+        let interceptor = Arc::<RequestInterceptor>::default();
         for (i, (listener, roles)) in listeners.into_iter().zip(roles).enumerate() {
-            let door = PeerDoor::new(PeerSecurity { secret: Some("a secret of this test".into()), tls: None });
+            let peer_server = PeerServer::new(PeerSecurity { secret: Some("a secret of this test".into()), tls: None });
             let service: Arc<OnceLock<PeerService>> = Arc::default();
-            let answer = {
-                let (door, service, doors) = (door.clone(), service.clone(), doors.clone());
+            let handler = {
+                let (peer_server, service, interceptor) = (peer_server.clone(), service.clone(), interceptor.clone());
                 move |request: http::Request<hyper::body::Incoming>| {
-                    let (door, service, doors) = (door.clone(), service.clone(), doors.clone());
+                    let (peer_server, service, interceptor) = (peer_server.clone(), service.clone(), interceptor.clone());
                     async move {
-                        match service.get().filter(|_| PeerService::answers(request.uri().path())) {
-                            None => door.answer(request).await,
-                            Some(service) => match door.admit(request.headers()) {
-                                Ok(_) => service.answer(doors.pass(request)).await,
-                                Err(refusal) => refusal,
+                        match service.get().filter(|_| PeerService::handles_path(request.uri().path())) {
+                            None => peer_server.handle(request).await,
+                            Some(service) => match peer_server.authenticate(request.headers()) {
+                                Ok(_) => service.handle(interceptor.intercept(request)).await,
+                                Err(rejection) => rejection,
                             },
                         }
                     }
@@ -75,55 +76,55 @@ impl Fleet {
             };
             listener.set_nonblocking(true).unwrap();
             let (close, closed) = watch::channel(false);
-            closing.push(close);
+            shutdown_senders.push(close);
             let listener = tokio::net::TcpListener::from_std(listener).unwrap();
-            tokio::spawn(serve::serve(listener, None, door.clone(), 100, answer, closed));
+            tokio::spawn(serve::serve(listener, None, peer_server.clone(), 100, handler, closed));
             let peers = PeerOptions {
                 roles,
                 http: format!("127.0.0.1:{}", 1 + i),
                 rpc: addresses[i].clone(),
                 join: addresses.clone(),
-                bootstrap_expect: roles.storage.then_some(expect),
+                bootstrap_expect: roles.storage.then_some(voters),
                 replicas: Some(replicas),
-                gone_after: cluster::GONE_AFTER,
-                kept_log_bytes: cluster::KEPT_LOG_BYTES,
-                door,
+                dead_node_timeout: cluster::DEFAULT_DEAD_NODE_TIMEOUT,
+                retained_log_bytes: cluster::DEFAULT_RETAINED_LOG_BYTES,
+                server: peer_server,
             };
-            let made = Made { name: format!("n{}", i + 1), shards, peers: Some(peers), seed: 100 + i as u64 };
-            let bound = &bound;
+            let config = NodeConfig { name: format!("n{}", i + 1), shards, peers: Some(peers), seed: 100 + i as u64 };
+            let configure = &configure;
             starting.push(async move {
-                let node = Node::made(made, bound).await;
+                let node = TestNode::setup(config, configure).await;
                 assert!(service.set(node.engine.peer_service()).is_ok());
                 Some(node)
             });
         }
-        let nodes = tokio::time::timeout(PATIENCE, futures::future::join_all(starting)).await.expect("the cluster comes up");
-        let fleet = Fleet { nodes, closing, doors };
-        for node in fleet.living() {
+        let nodes = tokio::time::timeout(TIMEOUT, futures::future::join_all(starting)).await.expect("the cluster did not start in time");
+        let test_cluster = TestCluster { nodes, shutdown_senders, interceptor };
+        for node in test_cluster.running_nodes() {
             for shard in node.cluster.shards() {
-                fleet.until("every shard has a leader", || async { node.cluster.find_leader(shard).await.is_some() }).await;
+                test_cluster.wait_until("every shard has a leader", || async { node.cluster.find_leader(shard).await.is_some() }).await;
             }
         }
-        fleet
+        test_cluster
     }
 
-    /// A node that lives.
-    pub(crate) fn node(&self, i: usize) -> &Node {
-        self.nodes[i].as_ref().expect("the node lives")
+    /// Returns the node at index `i`, which must be running.
+    pub(crate) fn node(&self, i: usize) -> &TestNode {
+        self.nodes[i].as_ref().expect("the node should be running")
     }
 
-    /// All that live.
-    pub(crate) fn living(&self) -> impl Iterator<Item = &Node> {
+    /// Returns all running nodes.
+    pub(crate) fn running_nodes(&self) -> impl Iterator<Item = &TestNode> {
         self.nodes.iter().flatten()
     }
 
-    /// The place of a node by its number.
-    pub(crate) fn place(&self, id: NodeId) -> usize {
-        self.nodes.iter().position(|n| n.as_ref().is_some_and(|n| n.cluster.node_id() == id)).expect("the node lives")
+    /// Returns the index of the node with this id.
+    pub(crate) fn index_of(&self, id: NodeId) -> usize {
+        self.nodes.iter().position(|n| n.as_ref().is_some_and(|n| n.cluster.node_id() == id)).expect("the node should be running")
     }
 
-    /// The shards that a node leads.
-    pub(crate) async fn led_by(&self, i: usize) -> Vec<ShardId> {
+    /// Returns the shards that the node at index `i` leads.
+    pub(crate) async fn shards_led_by(&self, i: usize) -> Vec<ShardId> {
         let node = self.node(i);
         let mut led = Vec::new();
         for shard in node.cluster.shards() {
@@ -134,42 +135,42 @@ impl Fleet {
         led
     }
 
-    /// Ends a node: nobody reaches it from one moment to the next, and whoever asks it hears nothing.
+    /// Kills a node. It becomes unreachable at once, and pending requests get no response.
     pub(crate) async fn kill(&mut self, i: usize) {
-        self.closing[i].send_replace(true);
-        let node = self.nodes[i].take().expect("it lives");
+        self.shutdown_senders[i].send_replace(true);
+        let node = self.nodes[i].take().expect("the node should be running");
         node.cluster.shutdown().await;
     }
 
-    /// The paths at which the nodes' queries were asked by others since this was last called.
-    pub(crate) fn asked(&self) -> Vec<String> {
-        std::mem::take(&mut self.doors.asked.lock())
+    /// Returns the paths of the peer query requests received since the last call.
+    pub(crate) fn take_request_paths(&self) -> Vec<String> {
+        std::mem::take(&mut self.interceptor.paths.lock())
     }
 
-    /// From now on the nodes answer at this path as a program does that is older than it.
-    pub(crate) fn forget(&self, path: &'static str) {
-        self.doors.unknown.set(path).expect("one path");
+    /// Makes all nodes treat `path` as unknown, as an older version would.
+    pub(crate) fn disable_path(&self, path: &'static str) {
+        self.interceptor.disabled_path.set(path).expect("only one path can be disabled");
     }
 
-    /// Waits until something is so.
-    pub(crate) async fn until<F, Fut>(&self, what: &str, mut is_so: F)
+    /// Polls until `condition` holds. Panics on timeout.
+    pub(crate) async fn wait_until<F, Fut>(&self, description: &str, mut condition: F)
     where
         F: FnMut() -> Fut,
         Fut: Future<Output = bool>,
     {
         let waiting = async {
-            while !is_so().await {
+            while !condition().await {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
-        tokio::time::timeout(PATIENCE, waiting).await.unwrap_or_else(|_| panic!("waited until {what}"));
+        tokio::time::timeout(TIMEOUT, waiting).await.unwrap_or_else(|_| panic!("timed out waiting until {description}"));
     }
 
-    /// Ends all.
-    pub(crate) async fn end(self) {
-        for closing in &self.closing {
-            closing.send_replace(true);
+    /// Shuts down all nodes.
+    pub(crate) async fn shutdown(self) {
+        for shutdown_senders in &self.shutdown_senders {
+            shutdown_senders.send_replace(true);
         }
-        futures::future::join_all(self.living().map(|node| node.cluster.shutdown())).await;
+        futures::future::join_all(self.running_nodes().map(|node| node.cluster.shutdown())).await;
     }
 }

@@ -1,4 +1,5 @@
-//! One node, asked: through the engine and through its doors. Then several, which must answer as one does.
+//! Integration tests of the query crate: a single node through the engine and the HTTP API, and
+//! clusters, which must return the same results as a single node.
 
 mod at_random;
 mod bounds;

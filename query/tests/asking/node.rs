@@ -1,10 +1,11 @@
-//! A node to ask: a cluster of one in a temporary folder, with an engine, and points in a line each.
+//! A test node: a single-node cluster in a temporary directory, with a query engine. Points are
+//! written one per line:
 //!
 //! ```text
-//! phone device_id=p1,os=a celsius=1.5,steps=3i,on=t,note="x" 1000
+//! phone,device_id=p1,os=a celsius=1.5,steps=3i,on=t,note="x" 1000
 //! ```
 //!
-//! The line language is line protocol without escapes; `query` does not know the real one.
+//! The syntax is line protocol without escapes, because `query` does not depend on the real parser.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -17,77 +18,78 @@ use model::batch::{Bitmap, FieldColumn, PointBatch, Values};
 use model::schema::{DEFAULT_DATABASE, NewColumn};
 use model::{ColumnType, DatabaseSchema, FieldValue, ShardId, TableId, Timestamp, routing_hash};
 use parking_lot::Mutex;
-use query::{Engine, Format, QueryOptions, RunOptions, Sources};
-use storage::WritePart;
+use query::{Engine, Format, QueryOptions, RunOptions, SystemSources};
+use storage::ShardWrite;
 use storage::entry::RetryWindow;
 use tempfile::TempDir;
 
-/// Bytes of memtable at which a shard flushes by itself: never, here.
+/// Memtable size that triggers a flush. Large enough that tests never reach it.
 const FLUSH_BYTES: usize = 1 << 30;
 
-/// What a node is made with.
-pub(crate) struct Made {
+/// Configuration of a test node.
+pub(crate) struct NodeConfig {
     pub(crate) name: String,
     pub(crate) shards: u32,
     pub(crate) peers: Option<PeerOptions>,
     pub(crate) seed: u64,
 }
 
-/// One node.
-pub(crate) struct Node {
+/// A running node with a query engine.
+pub(crate) struct TestNode {
     pub(crate) engine: Arc<Engine>,
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) now: Arc<AtomicI64>,
-    /// The next query that reads `system.refused_lines` takes this, and keeps its thread until nobody can send any more.
-    pub(crate) held: Arc<Mutex<Option<Receiver<()>>>>,
-    origin: u128,
+    /// The next query that reads `system.refused_lines` takes this receiver and blocks its thread
+    /// until the sender is dropped.
+    pub(crate) blocker: Arc<Mutex<Option<Receiver<()>>>>,
+    producer_id: u128,
     sequence: AtomicU64,
     dir: TempDir,
 }
 
-impl Node {
-    /// A node with three shards.
-    pub(crate) async fn start() -> Node {
-        Node::with(|_| {}).await
+impl TestNode {
+    /// Starts a node with three shards.
+    pub(crate) async fn start() -> TestNode {
+        TestNode::start_with(|_| {}).await
     }
 
-    /// A node whose queries are bounded otherwise.
-    pub(crate) async fn with(bound: impl FnOnce(&mut QueryOptions)) -> Node {
-        Node::made(Made { name: "n1".to_owned(), shards: 3, peers: None, seed: 7 }, bound).await
+    /// Starts a node with custom query options.
+    pub(crate) async fn start_with(configure: impl FnOnce(&mut QueryOptions)) -> TestNode {
+        TestNode::setup(NodeConfig { name: "n1".to_owned(), shards: 3, peers: None, seed: 7 }, configure).await
     }
 
-    /// A node that is made so.
-    pub(crate) async fn made(made: Made, bound: impl FnOnce(&mut QueryOptions)) -> Node {
+    /// Starts a node with the given configuration.
+    pub(crate) async fn setup(setup: NodeConfig, configure: impl FnOnce(&mut QueryOptions)) -> TestNode {
         let dir = tempfile::tempdir().unwrap();
-        let roles = made.peers.as_ref().map_or(Roles::ALL, |peers| peers.roles);
+        let roles = setup.peers.as_ref().map_or(Roles::ALL, |peers| peers.roles);
         let now = Arc::new(AtomicI64::new(1_780_000_000_000_000_000));
         let clock: cluster::Clock = {
             let now = now.clone();
             Arc::new(move || Timestamp(now.load(Ordering::Relaxed)))
         };
         let cluster = Cluster::start(ClusterOptions {
-            shards: made.shards,
+            shards: setup.shards,
             flush_bytes: FLUSH_BYTES,
-            peers: made.peers,
-            ..ClusterOptions::alone(&made.name, dir.path().join("data"), clock.clone(), made.seed)
+            peers: setup.peers,
+            ..ClusterOptions::standalone(&setup.name, dir.path().join("data"), clock.clone(), setup.seed)
         })
         .await
         .unwrap();
         let mut options = QueryOptions::new(dir.path().join("spill"), clock);
-        bound(&mut options);
+        configure(&mut options);
         let started = cluster.this_node().started;
-        let held: Arc<Mutex<Option<Receiver<()>>>> = Arc::default();
-        let holding = held.clone();
-        let sources = Sources {
+        let blocker: Arc<Mutex<Option<Receiver<()>>>> = Arc::default();
+        let shared_blocker = blocker.clone();
+        let sources = SystemSources {
             settings: Box::new(|| {
-                vec![query::Setting { name: "listen".to_owned(), value: "127.0.0.1:2558".to_owned(), origin: "default".to_owned() }]
+                vec![query::SettingRow { name: "listen".to_owned(), value: "127.0.0.1:2558".to_owned(), origin: "default".to_owned() }]
             }),
-            refused_lines: Box::new(move || {
-                let held = holding.lock().take();
-                if let Some(held) = held {
-                    let _ = held.recv();
+            rejected_lines: Box::new(move || {
+                let blocker = shared_blocker.lock().take();
+                if let Some(blocker) = blocker {
+                    let _ = blocker.recv();
                 }
-                vec![query::RefusedLine {
+                vec![query::RejectedLineRow {
                     time: Timestamp(1_000),
                     database: "default".to_owned(),
                     line_number: 3,
@@ -97,8 +99,8 @@ impl Node {
                 }]
             }),
             nodes: Box::new(move || {
-                vec![query::Node {
-                    node_id: made.name.clone(),
+                vec![query::NodeRow {
+                    node_id: setup.name.clone(),
                     roles: roles.to_string(),
                     http: "127.0.0.1:2558".to_owned(),
                     rpc: None,
@@ -109,24 +111,24 @@ impl Node {
             }),
         };
         let engine = Engine::new(cluster.clone(), options, sources).unwrap();
-        Node { engine, cluster, now, held, origin: made.seed.into(), sequence: AtomicU64::new(0), dir }
+        TestNode { engine, cluster, now, blocker, producer_id: setup.seed.into(), sequence: AtomicU64::new(0), dir }
     }
 
-    /// The Parquet files of a table on its disk, live or not.
-    pub(crate) fn files_of(&self, table: &str) -> usize {
-        fn count(dir: &Path, table: &str, within: bool) -> usize {
+    /// Counts the Parquet files of a table on disk, including obsolete ones.
+    pub(crate) fn count_files(&self, table: &str) -> usize {
+        fn count(dir: &Path, table: &str, is_in_table: bool) -> usize {
             let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
-            let of = |entry: std::fs::DirEntry| match entry.path() {
-                path if path.is_dir() => count(&path, table, within || entry.file_name() == table),
-                path => usize::from(within && path.extension().is_some_and(|kind| kind == "parquet")),
+            let count_entry = |entry: std::fs::DirEntry| match entry.path() {
+                path if path.is_dir() => count(&path, table, is_in_table || entry.file_name() == table),
+                path => usize::from(is_in_table && path.extension().is_some_and(|extension| extension == "parquet")),
             };
-            entries.map(of).sum()
+            entries.map(count_entry).sum()
         }
         count(&self.dir.path().join("data"), table, false)
     }
 
-    /// Turns the pages of a file over on its disk; the path is that of `system.files`.
-    pub(crate) fn damage(&self, path: &str) {
+    /// Corrupts a file by inverting the bytes of its pages. `path` is as listed in `system.files`.
+    pub(crate) fn corrupt_file(&self, path: &str) {
         let path = self.dir.path().join("data").join(path);
         let mut bytes = std::fs::read(&path).unwrap();
         let pages = 4..bytes.len() - 8;
@@ -134,75 +136,75 @@ impl Node {
         std::fs::write(&path, bytes).unwrap();
     }
 
-    /// Writes points into the default database.
+    /// Writes points to the default database.
     pub(crate) async fn write(&self, lines: &str) {
         self.write_to(DEFAULT_DATABASE, lines).await;
     }
 
-    /// Writes points.
+    /// Writes points to `database`, creating it and any missing columns.
     pub(crate) async fn write_to(&self, database: &str, lines: &str) {
         if self.cluster.catalog().database(database).is_none() {
             self.cluster.create_database(database, None, None).await.unwrap();
         }
-        let points: Vec<Point> = lines.lines().filter(|l| !l.trim().is_empty()).map(Point::read).collect();
+        let points: Vec<Point> = lines.lines().filter(|l| !l.trim().is_empty()).map(Point::parse).collect();
         let mut tables: BTreeMap<&str, Vec<NewColumn>> = BTreeMap::new();
         for point in &points {
             let columns = tables.entry(&point.table).or_default();
             columns.extend(point.tags.iter().map(|(name, _)| NewColumn { name: name.as_str().into(), field: None }));
-            columns.extend(point.fields.iter().map(|(name, v)| NewColumn { name: name.as_str().into(), field: Some(kind(v)) }));
+            columns.extend(point.fields.iter().map(|(name, v)| NewColumn { name: name.as_str().into(), field: Some(column_type(v)) }));
         }
         let tables = tables.into_iter().map(|(name, columns)| (name.into(), columns)).collect();
-        let agreed = self.cluster.add_columns(database, tables).await.unwrap();
-        assert!(agreed.refused.is_empty(), "{:?}", agreed.refused);
-        self.store(agreed.catalog.database(database).unwrap(), &points, 0).await;
+        let committed = self.cluster.add_columns(database, tables).await.unwrap();
+        assert!(committed.rejected.is_empty(), "{:?}", committed.rejected);
+        self.store(committed.catalog.database(database).unwrap(), &points, 0).await;
     }
 
-    /// Writes points of known columns into the default database as if by a node that knows so many more versions of their
-    /// tables.
-    pub(crate) async fn write_ahead(&self, lines: &str, versions: u32) {
-        let points: Vec<Point> = lines.lines().map(Point::read).collect();
+    /// Writes points with existing columns to the default database, as if from a node whose table
+    /// schemas are `versions` versions newer.
+    pub(crate) async fn write_with_newer_schema(&self, lines: &str, versions: u32) {
+        let points: Vec<Point> = lines.lines().map(Point::parse).collect();
         self.store(self.cluster.catalog().database(DEFAULT_DATABASE).unwrap(), &points, versions).await;
     }
 
-    async fn store(&self, schema: &DatabaseSchema, points: &[Point], ahead: u32) {
-        let mut parts: BTreeMap<ShardId, Vec<PointBatch>> = BTreeMap::new();
+    async fn store(&self, schema: &DatabaseSchema, points: &[Point], version_offset: u32) {
+        let mut shard_batches: BTreeMap<ShardId, Vec<PointBatch>> = BTreeMap::new();
         for point in points {
             let table = &schema.tables[point.table.as_str()];
-            let (key, mut batch) = point.batch(table);
-            batch.schema_version += ahead;
+            let (key, mut batch) = point.to_batch(table);
+            batch.schema_version += version_offset;
             let shard = self.cluster.shard_map().range_of(routing_hash(schema.id, &key)).shard;
-            parts.entry(shard).or_default().push(batch);
+            shard_batches.entry(shard).or_default().push(batch);
         }
-        for (shard, batches) in parts {
+        for (shard, batches) in shard_batches {
             let range_version = self.cluster.shard_map().ranges.iter().find(|r| r.shard == shard).unwrap().version;
-            let part = WritePart {
-                origin: self.origin,
+            let shard_write = ShardWrite {
+                producer_id: self.producer_id,
                 sequence: self.sequence.fetch_add(1, Ordering::Relaxed),
-                arrived: Timestamp(self.now.load(Ordering::Relaxed)),
+                arrived_at: Timestamp(self.now.load(Ordering::Relaxed)),
                 range_version,
                 retry_window: RetryWindow::Recent,
                 batches,
             };
-            self.cluster.write(shard, part).await.unwrap();
+            self.cluster.write(shard, shard_write).await.unwrap();
         }
     }
 
-    /// The answer as CSV.
-    pub(crate) async fn csv(&self, sql: &str, options: RunOptions) -> query::Result<String> {
-        let answer = self.engine.run(DEFAULT_DATABASE, sql, options).await?;
-        let schema = answer.schema().clone();
-        let batches = answer.collect().await?;
+    /// Runs a query and returns its result as CSV.
+    pub(crate) async fn try_query(&self, sql: &str, options: RunOptions) -> query::Result<String> {
+        let result = self.engine.run(DEFAULT_DATABASE, sql, options).await?;
+        let schema = result.schema().clone();
+        let batches = result.collect().await?;
         let bytes = Format::Csv.write(&schema, &batches)?;
         Ok(String::from_utf8(bytes).unwrap())
     }
 
-    /// The answer as CSV, which there must be.
-    pub(crate) async fn ask(&self, sql: &str) -> String {
-        self.csv(sql, RunOptions::default()).await.unwrap_or_else(|e| panic!("{sql}: {e}"))
+    /// Runs a query with default options and returns its result as CSV. Panics on error.
+    pub(crate) async fn query(&self, sql: &str) -> String {
+        self.try_query(sql, RunOptions::default()).await.unwrap_or_else(|e| panic!("{sql}: {e}"))
     }
 }
 
-fn kind(value: &FieldValue) -> ColumnType {
+fn column_type(value: &FieldValue) -> ColumnType {
     match value {
         FieldValue::F64(_) => ColumnType::F64,
         FieldValue::I64(_) => ColumnType::I64,
@@ -212,7 +214,7 @@ fn kind(value: &FieldValue) -> ColumnType {
     }
 }
 
-/// One line.
+/// One parsed line.
 pub(crate) struct Point {
     table: String,
     tags: Vec<(String, String)>,
@@ -221,22 +223,23 @@ pub(crate) struct Point {
 }
 
 impl Point {
-    fn read(line: &str) -> Point {
+    fn parse(line: &str) -> Point {
         let [series, fields, time] =
-            line.split_whitespace().collect::<Vec<_>>().try_into().unwrap_or_else(|_| panic!("three parts: {line}"));
+            line.split_whitespace().collect::<Vec<_>>().try_into().unwrap_or_else(|_| panic!("expected series, fields and time: {line}"));
         let mut series = series.split(',');
-        let pair = |text: &str| text.split_once('=').map(|(n, v)| (n.to_owned(), v.to_owned())).unwrap_or_else(|| panic!("no =: {text}"));
+        let pair =
+            |text: &str| text.split_once('=').map(|(n, v)| (n.to_owned(), v.to_owned())).unwrap_or_else(|| panic!("missing '=': {text}"));
         Point {
             table: series.next().unwrap().to_owned(),
             tags: series.map(pair).collect(),
-            fields: fields.split(',').map(pair).map(|(name, v)| (name, value(&v))).collect(),
+            fields: fields.split(',').map(pair).map(|(name, v)| (name, parse_value(&v))).collect(),
             time: time.parse().unwrap(),
         }
     }
 
-    fn batch(&self, table: &model::TableSchema) -> (Vec<u8>, PointBatch) {
+    fn to_batch(&self, table: &model::TableSchema) -> (Vec<u8>, PointBatch) {
         let tag = |name: &str| self.tags.iter().find(|(n, _)| n == name).map(|(_, v)| v.as_str());
-        // A table may lack the routing tag; its position in the key is then absent.
+        // A point may omit a tag, including the routing tag. Its position in the key is then empty.
         let mut by_position: BTreeMap<u16, &str> = BTreeMap::new();
         for column in table.tags() {
             if let (model::ColumnKind::Tag { position }, Some(value)) = (column.kind, tag(&column.name)) {
@@ -256,9 +259,9 @@ impl Point {
                 FieldValue::U64(v) => Values::U64(vec![*v].into()),
                 FieldValue::Bool(v) => Values::Bool(Bitmap::filled(1, *v)),
                 FieldValue::Str(v) => {
-                    let mut texts = model::batch::Strings::default();
-                    texts.push(v);
-                    Values::Str(texts)
+                    let mut strings = model::batch::Strings::default();
+                    strings.push(v);
+                    Values::Str(strings)
                 }
             };
             batch.columns.push(FieldColumn { id: table.column(name).unwrap().id, values, valid: None });
@@ -267,7 +270,7 @@ impl Point {
     }
 }
 
-fn value(text: &str) -> FieldValue {
+fn parse_value(text: &str) -> FieldValue {
     match text {
         "t" => FieldValue::Bool(true),
         "f" => FieldValue::Bool(false),
@@ -278,15 +281,15 @@ fn value(text: &str) -> FieldValue {
     }
 }
 
-/// The same points with other values: what the real ones overwrite.
-pub(crate) fn stale(lines: &str) -> String {
+/// Returns the same points with different field values, for the real points to overwrite.
+pub(crate) fn with_stale_values(lines: &str) -> String {
     let line = |line: &str| {
         let parts: Vec<&str> = line.split_whitespace().collect();
         let fields: Vec<String> = parts[1]
             .split(',')
             .map(|f| {
                 let (name, text) = f.split_once('=').unwrap();
-                let old = match value(text) {
+                let old = match parse_value(text) {
                     FieldValue::F64(v) => (v - 1_000.5).to_string(),
                     FieldValue::I64(v) => format!("{}i", v.wrapping_sub(77)),
                     FieldValue::U64(v) => format!("{}u", v.wrapping_add(77)),

@@ -1,69 +1,70 @@
-//! What the plan looks like where it matters, and that a plan kept from an earlier question still answers the next.
+//! Plan shapes that matter for performance, and correctness of the plan cache.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use prometheus_client::registry::Registry;
-use query::{RunOptions, Shortcuts};
+use query::{Optimizations, RunOptions};
 
-use crate::node::{Made, Node};
+use crate::node::{NodeConfig, TestNode};
 
-async fn filled() -> Node {
-    let node = Node::start().await;
+async fn populated_node() -> TestNode {
+    let node = TestNode::start().await;
     let lines: Vec<String> = (0..300).map(|i| format!("phone,device_id=p{},os=a v={i} {}", i % 30, i * 1_000)).collect();
     node.write(&lines.join("\n")).await;
     node
 }
 
-async fn plan(node: &Node, sql: &str) -> String {
-    node.ask(sql).await.replace("\"\"", "\"")
+async fn explain(node: &TestNode, sql: &str) -> String {
+    node.query(sql).await.replace("\"\"", "\"")
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn explain_tells_shards_nodes_and_what_is_left_out() {
-    let node = filled().await;
-    let all = plan(&node, "EXPLAIN SELECT v FROM phone").await;
+async fn explain_shows_shards_nodes_and_pruning() {
+    let node = populated_node().await;
+    let all = explain(&node, "EXPLAIN SELECT v FROM phone").await;
     assert!(all.contains("shards=[0, 1, 2] (3 of 3 shards, nodes=[n1])"), "{all}");
-    let one = plan(&node, "EXPLAIN SELECT v FROM phone WHERE device_id = 'p7' AND time >= '1970-01-01T00:00:00.000005Z'").await;
+    let one = explain(&node, "EXPLAIN SELECT v FROM phone WHERE device_id = 'p7' AND time >= '1970-01-01T00:00:00.000005Z'").await;
     assert!(one.contains("(1 of 3 shards, nodes=[n1])"), "{one}");
     assert!(one.contains("device_id in ('p7')"), "{one}");
     assert!(one.contains("time=1970-01-01T00:00:00.000005Z..=end"), "{one}");
-    let off = RunOptions { shortcuts: Shortcuts::Off, ..RunOptions::default() };
-    let off = node.csv("EXPLAIN SELECT v FROM phone WHERE device_id = 'p7'", off).await.unwrap();
+    let off = RunOptions { optimizations: Optimizations::Off, ..RunOptions::default() };
+    let off = node.try_query("EXPLAIN SELECT v FROM phone WHERE device_id = 'p7'", off).await.unwrap();
     assert!(off.contains("(3 of 3 shards") && !off.contains("device_id in ("), "{off}");
-    let analyzed = plan(&node, "EXPLAIN ANALYZE SELECT v FROM phone WHERE device_id = 'p7'").await;
+    let analyzed = explain(&node, "EXPLAIN ANALYZE SELECT v FROM phone WHERE device_id = 'p7'").await;
     assert!(analyzed.contains("rows_scanned=10"), "{analyzed}");
     node.cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn groups_of_series_and_buckets_follow_the_order_of_the_rows() {
-    let node = filled().await;
+async fn grouping_by_series_and_bucket_uses_the_scan_order() {
+    let node = populated_node().await;
     for bucket in ["date_bin(INTERVAL '1 minute', time)", "time_bucket('1m', time)"] {
-        let plan = plan(&node, &format!("EXPLAIN SELECT device_id, os, {bucket} AS t, avg(v) FROM phone GROUP BY device_id, os, t")).await;
+        let plan =
+            explain(&node, &format!("EXPLAIN SELECT device_id, os, {bucket} AS t, avg(v) FROM phone GROUP BY device_id, os, t")).await;
         assert!(plan.contains("ordering_mode=Sorted"), "{plan}");
     }
-    let plan = plan(&node, "EXPLAIN SELECT device_id, count(*) FROM phone GROUP BY device_id").await;
+    let plan = explain(&node, "EXPLAIN SELECT device_id, count(*) FROM phone GROUP BY device_id").await;
     assert!(plan.contains("ordering_mode=Sorted"), "{plan}");
     node.cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn days_are_merged_only_where_the_order_of_series_is_told() {
-    let node = Node::made(Made { name: "n1".to_owned(), shards: 1, peers: None, seed: 7 }, |_| {}).await;
+async fn days_are_merged_only_if_series_order_is_declared() {
+    let node = TestNode::setup(NodeConfig { name: "n1".to_owned(), shards: 1, peers: None, seed: 7 }, |_| {}).await;
     let day = 86_400_000_000_000i64;
     for d in 0..2 {
         node.write(&(0..5_000).map(|i| format!("phone,device_id=p{} v={i} {}\n", i % 7, d * day + i)).collect::<String>()).await;
     }
-    node.ask("COMPACT").await;
+    node.query("COMPACT").await;
     for (sql, expected) in [
         ("SELECT time, v FROM phone", [5_000, 5_000]),
         ("SELECT time, device_id, v FROM phone", [5_000, 5_000]),
         ("SELECT time, device_id, v FROM phone ORDER BY device_id NULLS FIRST", [8_192, 1_808]),
     ] {
-        let mut answer = node.engine.run("default", sql, RunOptions::default()).await.unwrap();
+        let mut result = node.engine.run("default", sql, RunOptions::default()).await.unwrap();
         let mut batches = Vec::new();
-        while let Some(batch) = answer.next().await {
+        while let Some(batch) = result.next().await {
             batches.push(batch.unwrap().num_rows());
         }
         assert_eq!(batches, expected, "{sql}");
@@ -72,37 +73,40 @@ async fn days_are_merged_only_where_the_order_of_series_is_told() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn very_many_columns_of_days_are_merged_only_where_the_order_of_series_is_asked_for() {
-    let node = Node::made(Made { name: "n1".to_owned(), shards: 1, peers: None, seed: 7 }, |_| {}).await;
+async fn wide_tables_merge_days_only_if_series_order_is_required() {
+    let node = TestNode::setup(NodeConfig { name: "n1".to_owned(), shards: 1, peers: None, seed: 7 }, |_| {}).await;
     let fields = (0..200).map(|i| format!("f{i}=1")).collect::<Vec<_>>().join(",");
     let day = |day: i64| ["a", "b"].map(|device| format!("w,device_id={device} {fields} {}\n", day * 86_400_000_000_000)).concat();
     node.write(&(0..6).map(day).collect::<String>()).await;
-    node.ask("COMPACT").await;
+    node.query("COMPACT").await;
     for (sql, devices) in [
         ("SELECT device_id, f1 FROM w", "abababababab"),
         ("SELECT * FROM w", "abababababab"),
         ("SELECT * FROM w ORDER BY device_id, time", "aaaaaabbbbbb"),
     ] {
-        let answer = node.ask(sql).await;
-        assert_eq!(answer.lines().skip(1).flat_map(|row| row.matches(['a', 'b'])).collect::<String>(), devices, "{sql}");
+        let result = node.query(sql).await;
+        assert_eq!(result.lines().skip(1).flat_map(|row| row.matches(['a', 'b'])).collect::<String>(), devices, "{sql}");
     }
     for sql in ["SELECT * FROM w ORDER BY device_id NULLS FIRST", "SELECT *, device_id AS d FROM w ORDER BY d NULLS FIRST"] {
-        let plan = plan(&node, &format!("EXPLAIN {sql}")).await;
+        let plan = explain(&node, &format!("EXPLAIN {sql}")).await;
         assert!(!plan.contains("SortExec"), "{plan}");
     }
     let sums = (0..200).map(|i| format!("sum(f{i})")).collect::<Vec<_>>().join(", ");
     let groups = format!("EXPLAIN SELECT device_id, {sums} FROM w GROUP BY device_id ORDER BY device_id");
-    assert!(plan(&node, &groups).await.contains("ordering_mode=Sorted"));
+    assert!(explain(&node, &groups).await.contains("ordering_mode=Sorted"));
     node.write(&(6..21).map(day).collect::<String>()).await;
-    node.ask("COMPACT").await;
-    assert!(!plan(&node, &groups).await.contains("ordering_mode=Sorted"), "beyond so many groups are held");
+    node.query("COMPACT").await;
+    assert!(
+        !explain(&node, &groups).await.contains("ordering_mode=Sorted"),
+        "beyond this many days the aggregate should buffer its groups"
+    );
     node.cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn groups_are_made_by_stretches_of_the_rows_that_a_scan_gives() {
-    let node = filled().await;
-    for (sql, by_stretches) in [
+async fn run_aggregation_applies_directly_above_a_scan() {
+    let node = populated_node().await;
+    for (sql, uses_run_aggregate) in [
         ("SELECT time_bucket('1h', time) AS t, avg(v), max(v), count(*) FROM phone WHERE v > 1 GROUP BY t", true),
         ("SELECT device_id, os, time_bucket('1h', time) AS t, sum(v) FROM phone GROUP BY device_id, os, t ORDER BY t", true),
         ("SELECT t, min(w) FROM (SELECT time_bucket('1h', time) AS t, v * 2 AS w FROM phone) GROUP BY t", true),
@@ -113,37 +117,37 @@ async fn groups_are_made_by_stretches_of_the_rows_that_a_scan_gives() {
         ("SELECT os, count(*) FROM latest(phone) GROUP BY os", false),
         ("SELECT a.os, count(*) FROM phone a JOIN phone b ON a.v = b.v GROUP BY a.os", false),
     ] {
-        let plan = plan(&node, &format!("EXPLAIN {sql}")).await;
-        assert_eq!(plan.contains(", by stretches"), by_stretches, "{sql}\n{plan}");
+        let plan = explain(&node, &format!("EXPLAIN {sql}")).await;
+        assert_eq!(plan.contains(", by stretches"), uses_run_aggregate, "{sql}\n{plan}");
     }
     node.cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_group_of_a_cube_comes_once_where_a_column_is_constant() {
-    let node = Node::start().await;
+async fn cube_over_a_constant_column_emits_each_group_once() {
+    let node = TestNode::start().await;
     node.write(&(0..30_000i64).map(|i| format!("big,device_id=d{} v={} {}\n", i % 4, i % 2, i * 1_000_000_000)).collect::<String>()).await;
     let cube = "SELECT v, time, count(*) AS n FROM big WHERE v = 1 GROUP BY CUBE(v, time)";
-    assert_eq!(node.ask(cube).await.lines().count(), 1 + 2 * 15_000 + 2);
-    let plan = plan(&node, &format!("EXPLAIN {cube}")).await;
+    assert_eq!(node.query(cube).await.lines().count(), 1 + 2 * 15_000 + 2);
+    let plan = explain(&node, &format!("EXPLAIN {cube}")).await;
     assert!(!plan.contains("ordering_mode"), "{plan}");
     node.cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_time_of_day_is_one_group_over_all_days() {
-    let node = Node::start().await;
-    // Three days, a point each 8 seconds.
+async fn time_of_day_forms_one_group_across_days() {
+    let node = TestNode::start().await;
+    // Three days with one point every 8 seconds.
     node.write(&(0..32_400i64).map(|i| format!("watch,device_id=w1 v=1 {}\n", i * 8_000_000_000)).collect::<String>()).await;
     let groups = "SELECT device_id, time::time AS t, count(*) AS n FROM watch GROUP BY device_id, t";
-    assert_eq!(node.ask(&format!("SELECT count(*) AS groups, min(n) AS n FROM ({groups})")).await, "groups,n\n10800,3\n");
+    assert_eq!(node.query(&format!("SELECT count(*) AS groups, min(n) AS n FROM ({groups})")).await, "groups,n\n10800,3\n");
     node.cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn patterns_that_come_from_rows_go_through_a_bounded_function() {
-    let node = filled().await;
-    for (condition, is_bounded) in [
+async fn non_constant_patterns_use_the_limited_function() {
+    let node = populated_node().await;
+    for (condition, is_limited) in [
         ("device_id ~ os", true),
         ("device_id !~* (os || '.$')", true),
         ("regexp_like(device_id, os)", true),
@@ -152,22 +156,22 @@ async fn patterns_that_come_from_rows_go_through_a_bounded_function() {
         ("device_id ~ ('p' || '[0-9]$')", false),
         ("regexp_like(device_id, 'p[0-9]$', 'i')", false),
     ] {
-        let plan = plan(&node, &format!("EXPLAIN SELECT v FROM phone WHERE {condition}")).await;
-        assert_eq!(plan.contains("regexp_like("), is_bounded, "{condition}: {plan}");
+        let plan = explain(&node, &format!("EXPLAIN SELECT v FROM phone WHERE {condition}")).await;
+        assert_eq!(plan.contains("regexp_like("), is_limited, "{condition}: {plan}");
     }
     node.cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_limit_stops_the_scan() {
-    let node = filled().await;
-    let limited = plan(&node, "EXPLAIN SELECT v FROM phone LIMIT 5").await;
+async fn limit_is_pushed_into_the_scan() {
+    let node = populated_node().await;
+    let limited = explain(&node, "EXPLAIN SELECT v FROM phone LIMIT 5").await;
     assert!(limited.contains("limit=5"), "{limited}");
-    assert_eq!(node.ask("SELECT count(*) AS n FROM (SELECT v FROM phone LIMIT 5)").await, "n\n5\n");
+    assert_eq!(node.query("SELECT count(*) AS n FROM (SELECT v FROM phone LIMIT 5)").await, "n\n5\n");
     node.cluster.shutdown().await;
 }
 
-fn reused(node: &Node) -> u64 {
+fn plan_cache_hits(node: &TestNode) -> u64 {
     let mut registry = Registry::default();
     node.engine.metrics().register(&mut registry);
     let mut text = String::new();
@@ -177,40 +181,40 @@ fn reused(node: &Node) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_kept_plan_sees_new_rows_new_columns_and_the_clock() {
-    let node = filled().await;
+async fn cached_plan_reflects_new_rows_new_columns_and_the_clock() {
+    let node = populated_node().await;
     let sql = "SELECT * FROM latest(phone) WHERE device_id = 'p7'";
-    assert_eq!(node.ask(sql).await, "time,device_id,os,v\n1970-01-01T00:00:00.000277Z,p7,a,277.0\n");
-    assert_eq!(reused(&node), 0);
+    assert_eq!(node.query(sql).await, "time,device_id,os,v\n1970-01-01T00:00:00.000277Z,p7,a,277.0\n");
+    assert_eq!(plan_cache_hits(&node), 0);
     node.write("phone,device_id=p7,os=a v=1 999000").await;
-    assert_eq!(node.ask(sql).await, "time,device_id,os,v\n1970-01-01T00:00:00.000999Z,p7,a,1.0\n");
-    assert_eq!(reused(&node), 1);
+    assert_eq!(node.query(sql).await, "time,device_id,os,v\n1970-01-01T00:00:00.000999Z,p7,a,1.0\n");
+    assert_eq!(plan_cache_hits(&node), 1);
     node.write("phone,device_id=p7,os=a w=2 999000").await;
-    assert_eq!(node.ask(sql).await, "time,device_id,os,v,w\n1970-01-01T00:00:00.000999Z,p7,a,1.0,2.0\n");
-    assert_eq!(reused(&node), 1, "a new column means a new plan");
-    node.ask("FLUSH").await;
-    assert_eq!(node.ask(sql).await, "time,device_id,os,v,w\n1970-01-01T00:00:00.000999Z,p7,a,1.0,2.0\n");
-    assert_eq!(reused(&node), 2);
+    assert_eq!(node.query(sql).await, "time,device_id,os,v,w\n1970-01-01T00:00:00.000999Z,p7,a,1.0,2.0\n");
+    assert_eq!(plan_cache_hits(&node), 1, "a new column should invalidate the plan");
+    node.query("FLUSH").await;
+    assert_eq!(node.query(sql).await, "time,device_id,os,v,w\n1970-01-01T00:00:00.000999Z,p7,a,1.0,2.0\n");
+    assert_eq!(plan_cache_hits(&node), 2);
 
     let clock = "SELECT count(*) AS n FROM phone WHERE time > now()";
-    assert_eq!(node.ask(clock).await, "n\n0\n");
+    assert_eq!(node.query(clock).await, "n\n0\n");
     node.now.store(0, Ordering::Relaxed);
-    assert_ne!(node.ask(clock).await, "n\n0\n", "a plan with a clock in it is never kept");
-    assert_eq!(reused(&node), 2);
-    node.ask("DROP TABLE phone").await;
-    assert!(node.csv(sql, RunOptions::default()).await.is_err());
+    assert_ne!(node.query(clock).await, "n\n0\n", "a plan that depends on the clock should not be cached");
+    assert_eq!(plan_cache_hits(&node), 2);
+    node.query("DROP TABLE phone").await;
+    assert!(node.try_query(sql, RunOptions::default()).await.is_err());
     node.cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn two_scans_of_one_query_agree_while_points_come_in() {
-    let node = Arc::new(filled().await);
-    let over = Arc::new(AtomicBool::new(false));
-    let writing = tokio::spawn({
-        let (node, over) = (node.clone(), over.clone());
+async fn two_scans_of_one_query_agree_during_writes() {
+    let node = Arc::new(populated_node().await);
+    let done = Arc::new(AtomicBool::new(false));
+    let writer = tokio::spawn({
+        let (node, done) = (node.clone(), done.clone());
         async move {
             let mut i = 0;
-            while !over.load(Ordering::Relaxed) {
+            while !done.load(Ordering::Relaxed) {
                 i += 1;
                 node.write(&format!("phone,device_id=p{},os=a v=1 {}", i % 30, 1_000_000 + i)).await;
             }
@@ -220,26 +224,26 @@ async fn two_scans_of_one_query_agree_while_points_come_in() {
     let sql = "SELECT a.n = b.n AS same, a.s = b.s AS sums FROM (SELECT count(*) AS n, sum(v) AS s FROM phone) a, \
                (SELECT count(*) AS n, sum(v) AS s FROM phone) b";
     for _ in 0..20 {
-        assert_eq!(node.ask(sql).await, "same,sums\ntrue,true\n");
+        assert_eq!(node.query(sql).await, "same,sums\ntrue,true\n");
     }
-    over.store(true, Ordering::Relaxed);
-    assert!(writing.await.unwrap() > 0);
+    done.store(true, Ordering::Relaxed);
+    assert!(writer.await.unwrap() > 0);
     node.cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_newest_rows_are_found_without_reading_history() {
-    let node = Node::start().await;
+async fn latest_rows_are_found_without_a_full_scan() {
+    let node = TestNode::start().await;
     let day = 86_400_000_000_000i64;
     for d in 0..20 {
         let lines: Vec<String> =
             (0..200).map(|i| format!("phone,device_id=p{},os=a v={i} {}", i % 20, d * day + i * 60_000_000_000)).collect();
         node.write(&lines.join("\n")).await;
         if d % 3 == 0 {
-            node.ask("FLUSH").await;
+            node.query("FLUSH").await;
         }
     }
-    for (sql, at_most) in [
+    for (sql, max_rows) in [
         ("SELECT time, v FROM phone ORDER BY time DESC LIMIT 3", 300),
         ("SELECT time, v FROM phone WHERE device_id = 'p7' ORDER BY time DESC LIMIT 1", 10),
         ("SELECT time, v FROM phone WHERE device_id = 'p7' AND v > 100 ORDER BY time LIMIT 1", 20),
@@ -251,28 +255,28 @@ async fn the_newest_rows_are_found_without_reading_history() {
         ("SELECT device_id, max(time) AS t FROM phone WHERE time > '1970-01-19T12:00:00Z' GROUP BY device_id ORDER BY device_id", 20),
         ("SELECT count(DISTINCT device_id) AS n FROM phone", 20),
     ] {
-        let quick = node.engine.run("default", sql, RunOptions::default()).await.unwrap();
-        let schema = quick.schema().clone();
-        let mut quick = quick;
+        let optimized = node.engine.run("default", sql, RunOptions::default()).await.unwrap();
+        let schema = optimized.schema().clone();
+        let mut optimized = optimized;
         let mut rows = Vec::new();
-        while let Some(batch) = quick.next().await {
+        while let Some(batch) = optimized.next().await {
             rows.push(batch.unwrap());
         }
-        let scanned = quick.summary().rows_scanned;
+        let scanned = optimized.summary().rows_scanned;
         let rows = String::from_utf8(query::Format::Csv.write(&schema, &rows).unwrap()).unwrap();
-        let slow = node.csv(sql, RunOptions { shortcuts: Shortcuts::Off, ..RunOptions::default() }).await.unwrap();
-        assert_eq!(rows, slow, "{sql}");
-        assert!(scanned <= at_most, "{sql}: {scanned} rows\n{}", plan(&node, &format!("EXPLAIN ANALYZE {sql}")).await);
+        let unoptimized = node.try_query(sql, RunOptions { optimizations: Optimizations::Off, ..RunOptions::default() }).await.unwrap();
+        assert_eq!(rows, unoptimized, "{sql}");
+        assert!(scanned <= max_rows, "{sql}: {scanned} rows\n{}", explain(&node, &format!("EXPLAIN ANALYZE {sql}")).await);
     }
-    let shown = plan(&node, "EXPLAIN SELECT v FROM phone ORDER BY time DESC LIMIT 3").await;
-    assert!(shown.contains("newest first"), "{shown}");
+    let explained = explain(&node, "EXPLAIN SELECT v FROM phone ORDER BY time DESC LIMIT 3").await;
+    assert!(explained.contains("newest first"), "{explained}");
     node.cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_newest_rows_alone_answer_only_what_the_others_do_not_change() {
-    let node = filled().await;
-    for (sql, newest) in [
+async fn last_value_cache_is_used_only_if_older_rows_cannot_matter() {
+    let node = populated_node().await;
+    for (sql, uses_last_value_cache) in [
         ("SELECT device_id, last_value(v ORDER BY time) FROM phone GROUP BY device_id", true),
         ("SELECT DISTINCT ON (os) os, v FROM phone ORDER BY os, time DESC", true),
         (
@@ -297,15 +301,15 @@ async fn the_newest_rows_alone_answer_only_what_the_others_do_not_change() {
         ("SELECT device_id, max(time) FROM phone WHERE random() < 0.5 GROUP BY device_id", false),
         ("SELECT device_id, max(time) FROM (SELECT * FROM phone LIMIT 5) GROUP BY device_id", false),
     ] {
-        let plan = plan(&node, &format!("EXPLAIN {sql}")).await;
-        assert_eq!(plan.contains("latest row of each series if at hand"), newest, "{sql}\n{plan}");
+        let plan = explain(&node, &format!("EXPLAIN {sql}")).await;
+        assert_eq!(plan.contains("latest row of each series if at hand"), uses_last_value_cache, "{sql}\n{plan}");
     }
     node.cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rows_that_a_limit_inside_leaves_are_not_read_from_the_other_end() {
-    let node = Node::made(Made { name: "n1".to_owned(), shards: 1, peers: None, seed: 7 }, |_| {}).await;
+async fn scan_below_an_inner_limit_is_not_reversed() {
+    let node = TestNode::setup(NodeConfig { name: "n1".to_owned(), shards: 1, peers: None, seed: 7 }, |_| {}).await;
     let hour = 3_600_000_000_000i64;
     node.write(&(0..100).map(|i| format!("weather v={i} {}\n", i * hour)).collect::<String>()).await;
     for (sql, rows) in [
@@ -313,13 +317,13 @@ async fn rows_that_a_limit_inside_leaves_are_not_read_from_the_other_end() {
         ("SELECT v FROM (SELECT * FROM weather WHERE v > 1 ORDER BY time LIMIT 5) ORDER BY time DESC LIMIT 2", "v\n6.0\n5.0\n"),
         ("SELECT max(time) AS t FROM (SELECT * FROM weather ORDER BY time LIMIT 5)", "t\n1970-01-01T04:00:00Z\n"),
     ] {
-        assert_eq!(node.ask(sql).await, rows, "{sql}\n{}", plan(&node, &format!("EXPLAIN {sql}")).await);
+        assert_eq!(node.query(sql).await, rows, "{sql}\n{}", explain(&node, &format!("EXPLAIN {sql}")).await);
     }
     node.cluster.shutdown().await;
 }
 
-/// What dashboards ask of one device, from one hour to another.
-pub(crate) const OF_ONE_DEVICE: [&str; 5] = [
+/// Typical dashboard queries for one device and a time range.
+pub(crate) const SINGLE_DEVICE_TEMPLATES: [&str; 5] = [
     "SELECT time, os, v FROM phone WHERE device_id = '{device}' AND time >= '{first}' AND time < '{last}' ORDER BY time, os",
     "SELECT time, os, v FROM phone WHERE device_id = '{device}' AND time > '{first}' AND time <= '{last}' ORDER BY time DESC, os LIMIT 3",
     "SELECT time, v FROM phone WHERE device_id = '{device}' AND time >= '{first}' ORDER BY time, os LIMIT 2",
@@ -327,76 +331,85 @@ pub(crate) const OF_ONE_DEVICE: [&str; 5] = [
     "SELECT count(*) AS n, sum(v) AS s FROM phone WHERE time < '{last}' AND device_id = '{device}'",
 ];
 
-/// The question with these in it.
-pub(crate) fn asked(question: &str, device: u64, first: u64, last: u64) -> String {
-    let at = |hour: u64| format!("1970-01-{:02}T{:02}:00:00Z", 1 + hour / 24, hour % 24);
-    question.replace("{device}", &format!("p{device}")).replace("{first}", &at(first)).replace("{last}", &at(last))
+/// Substitutes a device and a range of hours into a query template.
+pub(crate) fn render_query(template: &str, device: u64, first: u64, last: u64) -> String {
+    let timestamp = |hour: u64| format!("1970-01-{:02}T{:02}:00:00Z", 1 + hour / 24, hour % 24);
+    template.replace("{device}", &format!("p{device}")).replace("{first}", &timestamp(first)).replace("{last}", &timestamp(last))
 }
 
-async fn quick_as_slow(node: &Node, sql: &str) {
-    let slow = RunOptions { shortcuts: Shortcuts::Off, ..RunOptions::default() };
-    assert_eq!(node.ask(sql).await, node.csv(sql, slow).await.unwrap(), "{sql}");
+async fn assert_matches_unoptimized(node: &TestNode, sql: &str) {
+    let unoptimized = RunOptions { optimizations: Optimizations::Off, ..RunOptions::default() };
+    assert_eq!(node.query(sql).await, node.try_query(sql, unoptimized).await.unwrap(), "{sql}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_plan_made_for_two_devices_and_times_serves_all_others() {
+async fn cached_plan_generalizes_over_devices_and_time_ranges() {
     const HOUR: u64 = 3_600_000_000_000;
-    let node = Arc::new(Node::start().await);
+    let node = Arc::new(TestNode::start().await);
     node.write(&(0..200).map(|i| format!("phone,device_id=p{},os=a v={i} {}\n", i % 5, i / 5 * HOUR)).collect::<String>()).await;
-    let decided_by_the_times = [
+    let value_dependent = [
         "SELECT v FROM phone WHERE device_id = '{device}' AND time >= '{first}' AND time >= '1970-01-01T12:00:00Z'",
         "SELECT v FROM phone WHERE device_id = '{device}' AND time >= '{first}' AND time::date = '1970-01-01'",
     ];
-    let questions = OF_ONE_DEVICE.map(|question| (question, 4)).into_iter().chain(decided_by_the_times.map(|question| (question, 0)));
-    for (question, kept) in questions {
-        let before = reused(&node);
+    let templates = SINGLE_DEVICE_TEMPLATES.map(|template| (template, 4)).into_iter().chain(value_dependent.map(|template| (template, 0)));
+    for (template, expected_hits) in templates {
+        let before = plan_cache_hits(&node);
         for i in 0..6 {
-            quick_as_slow(&node, &asked(question, i % 5, 3 * i, 20 + 3 * i)).await;
+            assert_matches_unoptimized(&node, &render_query(template, i % 5, 3 * i, 20 + 3 * i)).await;
         }
-        assert_eq!(reused(&node) - before, kept, "{question}");
+        assert_eq!(plan_cache_hits(&node) - before, expected_hits, "{template}");
     }
-    // The first two have no time between their ends.
-    let before = reused(&node);
+    // The first two time ranges are empty.
+    let before = plan_cache_hits(&node);
     for (first, last) in [(9, 9), (20, 5), (5, 20)] {
-        quick_as_slow(&node, &asked(OF_ONE_DEVICE[0], 3, first, last)).await;
+        assert_matches_unoptimized(&node, &render_query(SINGLE_DEVICE_TEMPLATES[0], 3, first, last)).await;
     }
-    assert_eq!(reused(&node) - before, 1);
-    let before = reused(&node);
+    assert_eq!(plan_cache_hits(&node) - before, 1);
+    let before = plan_cache_hits(&node);
     for hour in 20..26 {
         node.now.store((hour * HOUR) as i64, Ordering::Relaxed);
-        quick_as_slow(&node, "SELECT time, v FROM phone WHERE device_id = 'p3' AND time >= now() - INTERVAL '6 hours' ORDER BY time").await;
+        assert_matches_unoptimized(
+            &node,
+            "SELECT time, v FROM phone WHERE device_id = 'p3' AND time >= now() - INTERVAL '6 hours' ORDER BY time",
+        )
+        .await;
     }
-    assert_eq!(reused(&node) - before, 4);
-    // Half a second, of the same form otherwise.
-    quick_as_slow(&node, "SELECT time, v FROM phone WHERE device_id = 'p3' AND time >= now() - INTERVAL '0.5' ORDER BY time").await;
-    // Twice nothing is nothing, which says nothing about twice three hours.
+    assert_eq!(plan_cache_hits(&node) - before, 4);
+    // Same query shape, but with an interval of half a second.
+    assert_matches_unoptimized(&node, "SELECT time, v FROM phone WHERE device_id = 'p3' AND time >= now() - INTERVAL '0.5' ORDER BY time")
+        .await;
+    // Plans for a doubled zero interval must not be reused for a doubled three-hour interval.
     for (now, hours) in [(20, 0), (21, 0), (22, 3)] {
         node.now.store((now * HOUR) as i64, Ordering::Relaxed);
-        quick_as_slow(
+        assert_matches_unoptimized(
             &node,
             &format!("SELECT v FROM phone WHERE device_id = 'p3' AND time >= now() - INTERVAL '{hours} hours' * 2 ORDER BY time"),
         )
         .await;
     }
-    let asking = (0..3).map(|task| {
+    let tasks = (0..3).map(|task| {
         let node = node.clone();
         tokio::spawn(async move {
             for i in 0..6 {
-                for question in OF_ONE_DEVICE {
-                    quick_as_slow(&node, &asked(question, (task + i) % 5, (11 * task + 7 * i) % 40, (13 * i + task) % 40)).await;
+                for template in SINGLE_DEVICE_TEMPLATES {
+                    assert_matches_unoptimized(
+                        &node,
+                        &render_query(template, (task + i) % 5, (11 * task + 7 * i) % 40, (13 * i + task) % 40),
+                    )
+                    .await;
                 }
             }
         })
     });
-    for task in asking.collect::<Vec<_>>() {
+    for task in tasks.collect::<Vec<_>>() {
         task.await.unwrap();
     }
     node.cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_large_value_is_repeated_in_small_batches_each_time() {
-    let node = Node::start().await;
+async fn large_constant_uses_small_batches_on_every_execution() {
+    let node = TestNode::start().await;
     node.write(&(0..300).map(|i| format!("phone,device_id=p1 v={i} {i}\n")).collect::<String>()).await;
     for _ in 0..2 {
         let sql = "SELECT v, repeat('x', 100000) AS x FROM phone WHERE device_id = 'p1'";
@@ -407,30 +420,30 @@ async fn a_large_value_is_repeated_in_small_batches_each_time() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_plan_with_large_constants_is_not_kept() {
-    let node = filled().await;
-    for (constants, kept) in [
+async fn plan_with_large_constants_is_not_cached() {
+    let node = populated_node().await;
+    for (constants, expected_hits) in [
         ("repeat('x', 5000) AS x", 1),
         ("repeat('x', 10000) AS x, repeat('y', 10000) AS y", 0),
         ("repeat('x', 100000) AS x", 0),
         ("repeat('x'::text, 100000) AS x", 0),
     ] {
-        let before = reused(&node);
+        let before = plan_cache_hits(&node);
         for _ in 0..2 {
-            quick_as_slow(&node, &format!("SELECT v, {constants} FROM phone WHERE device_id = 'p1' ORDER BY v")).await;
+            assert_matches_unoptimized(&node, &format!("SELECT v, {constants} FROM phone WHERE device_id = 'p1' ORDER BY v")).await;
         }
-        assert_eq!(reused(&node) - before, kept, "{constants}");
+        assert_eq!(plan_cache_hits(&node) - before, expected_hits, "{constants}");
     }
     node.cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_plan_made_for_two_devices_serves_all_others_and_no_other_question() {
-    let node = filled().await;
+async fn cached_plan_is_reused_only_if_independent_of_the_device() {
+    let node = populated_node().await;
     node.write("phone,device_id=o'brien,os=a v=7 1\nphone,device_id=p%,os=b v=8 1\nphone,os=p1 v=9 1").await;
-    let off = || RunOptions { shortcuts: Shortcuts::Off, ..RunOptions::default() };
-    let devices = ["p1", "p2", "p3", "p29", "o''brien", "p%", "nobody", "", "a"];
-    for (form, kept) in [
+    let off = || RunOptions { optimizations: Optimizations::Off, ..RunOptions::default() };
+    let devices = ["p1", "p2", "p3", "p29", "o''brien", "p%", "absent", "", "a"];
+    for (template, is_cached) in [
         ("SELECT * FROM latest(phone) WHERE device_id = '{}'", true),
         ("SELECT time, v FROM phone WHERE device_id = '{}' AND os = 'a' AND time >= '1970-01-01T00:00:00.00005Z'", true),
         ("SELECT v FROM phone WHERE device_id LIKE '{}'", false),
@@ -438,33 +451,33 @@ async fn a_plan_made_for_two_devices_serves_all_others_and_no_other_question() {
         ("SELECT '{}' AS d, v FROM phone WHERE device_id = '{}'", false),
         ("SELECT count(*) AS n FROM phone WHERE NOT device_id = '{}'", false),
         ("SELECT v FROM phone WHERE os = '{}' AND device_id = 'p1'", true),
-        // Planning decides by the value here, and the first two devices do not show it.
+        // These plans depend on the parameter value, which the first two devices do not reveal.
         ("SELECT v FROM phone WHERE device_id = '{}' AND device_id != 'p3'", false),
         ("SELECT v FROM phone WHERE device_id = '{}' AND device_id != 'p' || '3'", false),
         ("SELECT v FROM phone WHERE device_id IN ('p1', 'p2') AND device_id = '{}'", false),
         ("SELECT v FROM (SELECT v, device_id, device_id AS d FROM phone) WHERE d != $$p3$$ AND device_id = '{}'", false),
     ] {
-        let before = reused(&node);
+        let before = plan_cache_hits(&node);
         for device in devices {
-            let sql = form.replace("{}", device);
-            let sorted = |answer: String| {
-                let mut lines: Vec<String> = answer.lines().map(str::to_owned).collect();
+            let sql = template.replace("{}", device);
+            let sorted = |result: String| {
+                let mut lines: Vec<String> = result.lines().map(str::to_owned).collect();
                 lines.sort();
                 lines
             };
-            assert_eq!(sorted(node.ask(&sql).await), sorted(node.csv(&sql, off()).await.unwrap()), "{sql}");
+            assert_eq!(sorted(node.query(&sql).await), sorted(node.try_query(&sql, off()).await.unwrap()), "{sql}");
         }
-        let times = reused(&node) - before;
-        assert!(if kept { times >= 5 } else { times == 0 }, "{form}: {times}");
+        let hits = plan_cache_hits(&node) - before;
+        assert!(if is_cached { hits >= 5 } else { hits == 0 }, "{template}: {hits}");
     }
     node.cluster.shutdown().await;
 }
 
-/// Groups can go to the disk; the set of an aggregate with DISTINCT cannot.
+/// Groups can spill to disk; the set of a `DISTINCT` aggregate cannot.
 #[tokio::test(flavor = "multi_thread")]
 async fn distinct_floats_are_counted_as_groups() {
-    let node = filled().await;
-    let counted = plan(&node, "EXPLAIN SELECT count(DISTINCT v) FROM phone").await;
+    let node = populated_node().await;
+    let counted = explain(&node, "EXPLAIN SELECT count(DISTINCT v) FROM phone").await;
     assert!(counted.contains("aggr=[count(alias1)]"), "{counted}");
     node.cluster.shutdown().await;
 }

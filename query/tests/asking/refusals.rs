@@ -1,23 +1,24 @@
-//! What must not run, must not end the process, and must not touch the server's files; and the status of each error.
+//! Statements that must be rejected without crashing the process or touching the server's files,
+//! and the HTTP status of each error.
 
-use crate::node::Node;
+use crate::node::TestNode;
 use std::time::{Duration, Instant};
 
 use axum::body::Body;
 use http::{Request, StatusCode};
-use query::{Error, QueryOptions, RunOptions, Verbs};
+use query::{AccessMode, Error, QueryOptions, RunOptions};
 use tower::ServiceExt;
 
-async fn error(node: &Node, sql: &str) -> Error {
-    match node.csv(sql, RunOptions::default()).await {
-        Ok(answer) => panic!("{}: answered {answer}", &sql[..sql.len().min(100)]),
+async fn expect_error(node: &TestNode, sql: &str) -> Error {
+    match node.try_query(sql, RunOptions::default()).await {
+        Ok(result) => panic!("{}: expected an error, got {result}", &sql[..sql.len().min(100)]),
         Err(e) => e,
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_writes_or_touches_the_servers_files() {
-    let node = Node::start().await;
+async fn statements_cannot_write_or_access_server_files() {
+    let node = TestNode::start().await;
     node.write("phone,device_id=p1 v=1 1000").await;
     let canary = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(canary.path(), "a,b\n1,2\n").unwrap();
@@ -66,22 +67,22 @@ async fn nothing_writes_or_touches_the_servers_files() {
         "-- nothing".to_owned(),
         "nonsense".to_owned(),
     ] {
-        let e = error(&node, &sql).await;
-        assert_eq!(e.kind(), model::ErrorKind::YourRequest, "{sql}: {e}");
+        let e = expect_error(&node, &sql).await;
+        assert_eq!(e.kind(), model::ErrorKind::InvalidRequest, "{sql}: {e}");
     }
     assert_eq!(std::fs::read_to_string(canary.path()).unwrap(), "a,b\n1,2\n");
-    assert_eq!(node.ask("SELECT v FROM phone").await, "v\n1.0\n");
+    assert_eq!(node.query("SELECT v FROM phone").await, "v\n1.0\n");
     node.cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn deep_and_huge_statements_are_refused_and_never_end_the_process() {
-    let node = Node::with(|o| o.max_sql_bytes = 2 << 20).await;
+async fn deep_and_huge_statements_are_rejected_without_a_crash() {
+    let node = TestNode::start_with(|o| o.max_sql_bytes = 2 << 20).await;
     let doubled = (1..40).map(|i| format!("c{i} AS (SELECT a.x FROM c{0} a, c{0} b)", i - 1)).collect::<Vec<_>>().join(", ");
-    // Columns whose type grows with each step.
+    // The column type grows with each CTE.
     let nested = |value: &str| {
-        let steps: Vec<String> = (1..40).map(|i| format!("c{i} AS (SELECT {value} AS x FROM c{})", i - 1)).collect();
-        format!("WITH c0 AS (SELECT 1 AS x), {} SELECT x IS NULL FROM c39", steps.join(", "))
+        let ctes: Vec<String> = (1..40).map(|i| format!("c{i} AS (SELECT {value} AS x FROM c{})", i - 1)).collect();
+        format!("WITH c0 AS (SELECT 1 AS x), {} SELECT x IS NULL FROM c39", ctes.join(", "))
     };
     for sql in [
         nested("struct(x, x)"),
@@ -128,41 +129,41 @@ async fn deep_and_huge_statements_are_refused_and_never_end_the_process() {
         format!("SELECT 1::{}", "struct<a,".repeat(90_000)),
         format!("SELECT value > 1{} FROM generate_series(1, 2)", " BETWEEN false AND true".repeat(30)),
         format!("SELECT value IN ({}1) FROM generate_series(1, 2)", "abs(value),".repeat(50_000)),
-        doubling(|this, before| format!("c{this} (SELECT a.x FROM c{before} a, c{before} b)")),
-        doubling(|this, before| format!("'c{this}' AS (SELECT a.x FROM 'c{before}' a, 'c{before}' b)")),
-        doubling(|this, before| format!("c{this} AS (SELECT a.x FROM C{before} a, C{before} b)")),
+        chained_ctes(|this, before| format!("c{this} (SELECT a.x FROM c{before} a, c{before} b)")),
+        chained_ctes(|this, before| format!("'c{this}' AS (SELECT a.x FROM 'c{before}' a, 'c{before}' b)")),
+        chained_ctes(|this, before| format!("c{this} AS (SELECT a.x FROM C{before} a, C{before} b)")),
         "SELECT alluvium.length(1)".to_owned(),
         "SELECT \"ALLUVIUM.length\"(1)".to_owned(),
         "SELECT \"alluvium.length\"(1)".to_owned(),
         format!("SELECT 1 GROUP BY CUBE({})", (0..20).map(|i| i.to_string()).collect::<Vec<_>>().join(", ")),
     ] {
         let started = Instant::now();
-        let e = error(&node, &sql).await;
-        assert_eq!(e.kind(), model::ErrorKind::YourRequest, "{}: {e}", &sql[..sql.len().min(60)]);
+        let e = expect_error(&node, &sql).await;
+        assert_eq!(e.kind(), model::ErrorKind::InvalidRequest, "{}: {e}", &sql[..sql.len().min(60)]);
         assert!(started.elapsed() < Duration::from_secs(60), "{}: {:?}", &sql[..sql.len().min(60)], started.elapsed());
     }
-    // The same as a parameter.
+    // The same limit applies to a type passed as a parameter.
     let nested = query::Parameter::Text(format!("{}Int64{}", "List(".repeat(100_000), ")".repeat(100_000)));
     let options = RunOptions { parameters: [("t".to_owned(), nested)].into(), ..RunOptions::default() };
-    assert_eq!(node.csv("SELECT arrow_cast(NULL, $t) IS NULL", options).await.unwrap_err().kind(), model::ErrorKind::YourRequest);
-    assert_eq!(node.ask("SELECT arrow_cast('7', 'Int8') + arrow_try_cast('x', 'Int8') IS NULL AS n").await, "n\ntrue\n");
-    // What is long but flat is fine.
+    assert_eq!(node.try_query("SELECT arrow_cast(NULL, $t) IS NULL", options).await.unwrap_err().kind(), model::ErrorKind::InvalidRequest);
+    assert_eq!(node.query("SELECT arrow_cast('7', 'Int8') + arrow_try_cast('x', 'Int8') IS NULL AS n").await, "n\ntrue\n");
+    // Long but flat statements are accepted.
     let ids = (0..10_000).map(|i| format!("'p{i}'")).collect::<Vec<_>>().join(",");
     node.write("phone,device_id=p77 v=1 1000").await;
-    assert_eq!(node.ask(&format!("SELECT count(*) AS n FROM phone WHERE device_id IN ({ids})")).await, "n\n1\n");
+    assert_eq!(node.query(&format!("SELECT count(*) AS n FROM phone WHERE device_id IN ({ids})")).await, "n\n1\n");
     let or = (0..100).map(|i| format!("device_id = 'p{i}'")).collect::<Vec<_>>().join(" OR ");
-    assert_eq!(node.ask(&format!("SELECT count(*) AS n FROM phone WHERE {or}")).await, "n\n1\n");
+    assert_eq!(node.query(&format!("SELECT count(*) AS n FROM phone WHERE {or}")).await, "n\n1\n");
 
     let tables = (0..20).map(|i| format!("phone a{i}")).collect::<Vec<_>>().join(", ");
-    assert_eq!(node.ask(&format!("SELECT count(*) AS n FROM {tables}")).await, "n\n1\n");
+    assert_eq!(node.query(&format!("SELECT count(*) AS n FROM {tables}")).await, "n\n1\n");
 
-    assert_eq!(node.ask(&format!("SELECT 1{} AS n", "+1".repeat(200))).await, "n\n201\n");
+    assert_eq!(node.query(&format!("SELECT 1{} AS n", "+1".repeat(200))).await, "n\n201\n");
     node.cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_error_names_line_and_column() {
-    let node = Node::start().await;
+async fn error_reports_line_and_column() {
+    let node = TestNode::start().await;
     node.write("phone,device_id=p1 v=1 1000").await;
     for (sql, line, column) in [
         ("SELECT\n  FROM WHERE", 2, 8),
@@ -172,16 +173,16 @@ async fn an_error_names_line_and_column() {
         ("SELECT * FROM phone WHERE", 1, 26),
         ("SELECT *\nFROM phone WHERE v >\n", 2, 21),
     ] {
-        let e = error(&node, sql).await;
-        let place = e.place().unwrap_or_else(|| panic!("{sql}: {e}"));
-        assert_eq!((place.line, place.column), (line, column), "{sql}: {e}");
+        let e = expect_error(&node, sql).await;
+        let position = e.position().unwrap_or_else(|| panic!("{sql}: {e}"));
+        assert_eq!((position.line, position.column), (line, column), "{sql}: {e}");
     }
     node.cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_door_that_only_reads_changes_nothing() {
-    let node = Node::start().await;
+async fn read_only_mode_rejects_commands() {
+    let node = TestNode::start().await;
     node.write("phone,device_id=p1 v=1 1000").await;
     for sql in [
         "FLUSH",
@@ -192,21 +193,21 @@ async fn a_door_that_only_reads_changes_nothing() {
         "ALTER DATABASE default SET retention='1d'",
         "KILL QUERY 1",
     ] {
-        let options = RunOptions { verbs: Verbs::Ask, ..RunOptions::default() };
-        assert!(matches!(node.csv(sql, options).await, Err(Error::ReadOnly { .. })), "{sql}");
+        let options = RunOptions { access_mode: AccessMode::ReadOnly, ..RunOptions::default() };
+        assert!(matches!(node.try_query(sql, options).await, Err(Error::ReadOnly { .. })), "{sql}");
     }
-    assert_eq!(node.ask("SHOW DATABASES").await, "database\ndefault\n");
-    assert_eq!(node.ask("SELECT count(*) AS n FROM phone").await, "n\n1\n");
+    assert_eq!(node.query("SHOW DATABASES").await, "database\ndefault\n");
+    assert_eq!(node.query("SELECT count(*) AS n FROM phone").await, "n\n1\n");
     node.cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_error_has_its_status() {
-    let node = Node::with(|o: &mut QueryOptions| o.memory_bytes = 4 << 20).await;
+async fn each_error_maps_to_its_http_status() {
+    let node = TestNode::start_with(|o: &mut QueryOptions| o.memory_bytes = 4 << 20).await;
     node.write("phone,device_id=p1 v=1 1000").await;
     let router = query::http::router(node.engine.clone());
     let slow = "SELECT count(*) FROM generate_series(1, 1000000000000) WHERE value < 0";
-    let hungry = "SELECT a.value, array_agg(b.value) FROM generate_series(1, 3000) a, generate_series(1, 3000) b GROUP BY a.value";
+    let memory_hog = "SELECT a.value, array_agg(b.value) FROM generate_series(1, 3000) a, generate_series(1, 3000) b GROUP BY a.value";
     let encode = |sql: &str| form_urlencoded::byte_serialize(sql.as_bytes()).collect::<String>();
     for (method, uri, body, status) in [
         ("POST", "/sql".to_owned(), "SELECT 1", StatusCode::OK),
@@ -248,7 +249,7 @@ async fn each_error_has_its_status() {
         ("POST", "/sql".to_owned(), "SELECT * FROM system.ledger", StatusCode::NOT_IMPLEMENTED),
         ("POST", "/sql".to_owned(), "EXPLAIN FLUSH", StatusCode::BAD_REQUEST),
         ("POST", "/sql?timeout=50ms".to_owned(), slow, StatusCode::REQUEST_TIMEOUT),
-        ("POST", "/sql".to_owned(), hungry, StatusCode::INSUFFICIENT_STORAGE),
+        ("POST", "/sql".to_owned(), memory_hog, StatusCode::INSUFFICIENT_STORAGE),
     ] {
         let request = Request::builder().method(method).uri(&uri).body(Body::from(body)).unwrap();
         let response = router.clone().oneshot(request).await.unwrap();
@@ -269,8 +270,8 @@ async fn each_error_has_its_status() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_function_of_a_later_version_is_told_apart_from_a_wrong_one() {
-    let node = Node::start().await;
+async fn planned_functions_are_distinguished_from_unknown_ones() {
+    let node = TestNode::start().await;
     node.write("phone,device_id=p1 v=1 1000").await;
     for call in [
         "time_bucket_gapfill('1m', time)",
@@ -281,42 +282,43 @@ async fn every_function_of_a_later_version_is_told_apart_from_a_wrong_one() {
         "rate(v, time)",
         "Delta(v, time)",
     ] {
-        let e = error(&node, &format!("SELECT {call} FROM phone")).await;
+        let e = expect_error(&node, &format!("SELECT {call} FROM phone")).await;
         let name = call.split('(').next().unwrap().to_ascii_lowercase();
-        assert!(matches!(e, Error::NotYet { .. }), "{call}: {e}");
+        assert!(matches!(e, Error::NotImplemented { .. }), "{call}: {e}");
         assert_eq!(e.to_string(), format!("the function {name} is not available yet"));
     }
-    // They are names like any other.
-    assert_eq!(node.ask("WITH rate AS (SELECT v AS first FROM phone) SELECT first AS last FROM rate").await, "last\n1.0\n");
+    // These function names are not reserved words.
+    assert_eq!(node.query("WITH rate AS (SELECT v AS first FROM phone) SELECT first AS last FROM rate").await, "last\n1.0\n");
     node.cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_text_that_tells_of_a_full_disk_and_is_no_number_is_the_statements_mistake() {
-    let node = Node::start().await;
-    let error = error(&node, "SELECT CAST(said AS BIGINT) FROM (VALUES ('No space left on device (os error 28)')) log(said)").await;
+async fn cast_error_that_quotes_a_disk_full_message_is_a_client_error() {
+    let node = TestNode::start().await;
+    let error = expect_error(&node, "SELECT CAST(said AS BIGINT) FROM (VALUES ('No space left on device (os error 28)')) log(said)").await;
     assert!(matches!(error, Error::Sql { .. }), "{error}");
     node.cluster.shutdown().await;
 }
 
-/// A WITH of forty queries, each made of its number and that of the one before.
-fn doubling(query: fn(usize, usize) -> String) -> String {
+/// Builds a `WITH` clause of forty CTEs. `query` receives the number of each CTE and of its
+/// predecessor.
+fn chained_ctes(query: fn(usize, usize) -> String) -> String {
     format!("WITH c0 AS (SELECT 1 AS x), {} SELECT * FROM c40", (1..=40).map(|n| query(n, n - 1)).collect::<Vec<_>>().join(", "))
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_value_of_a_subquery_is_not_copied_without_bound() {
-    let node = Node::start().await;
+async fn total_size_of_scalar_subquery_values_is_limited() {
+    let node = TestNode::start().await;
     let uses: Vec<String> =
         (0..400).map(|n| format!("(SELECT repeat('x', value * 10000000) FROM generate_series(1, 1)) AS a{n}")).collect();
-    let refused = error(&node, &format!("SELECT {}", uses.join(", "))).await;
-    assert!(refused.to_string().contains("the values of subqueries take more than"), "{refused}");
+    let rejection = expect_error(&node, &format!("SELECT {}", uses.join(", "))).await;
+    assert!(rejection.to_string().contains("the values of subqueries take more than"), "{rejection}");
     node.cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_the_planner_would_copy_by_the_gigabyte_is_refused() {
-    let node = Node::start().await;
+async fn excessive_expression_expansion_is_rejected() {
+    let node = TestNode::start().await;
     node.write("t,device_id=a v=1 1").await;
     let doubled = |times: usize, end: &str| {
         let queries: String = (0..times).map(|i| format!(", c{} AS (SELECT x + x AS x FROM c{i})", i + 1)).collect();
@@ -334,10 +336,10 @@ async fn what_the_planner_would_copy_by_the_gigabyte_is_refused() {
         format!("SELECT DISTINCT ON (v) {} FROM t ORDER BY v, {long}", many("v + #")),
         format!("SELECT {}{long}{} FROM t", "coalesce(".repeat(10), ", 'b')".repeat(10)),
     ] {
-        let e = error(&node, &sql).await;
+        let e = expect_error(&node, &sql).await;
         assert!(matches!(e, Error::TooLarge { .. }), "{}: {e}", &sql[..60]);
     }
-    assert_eq!(node.ask(&doubled(8, "WHERE x > 0 ORDER BY x")).await, "x\n256.0\n");
-    assert_eq!(node.ask(&doubled(20, "")).await, "x\n1048576.0\n");
+    assert_eq!(node.query(&doubled(8, "WHERE x > 0 ORDER BY x")).await, "x\n256.0\n");
+    assert_eq!(node.query(&doubled(20, "")).await, "x\n1048576.0\n");
     node.cluster.shutdown().await;
 }

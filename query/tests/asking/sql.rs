@@ -1,41 +1,41 @@
-//! The scripts in `tests/sql`: points, questions, rows.
+//! Runs the SQL scripts in `tests/sql`.
 //!
-//! Every question is asked in each state that storage can be in, with all shortcuts and with none, and must always have
-//! the same answer: it may depend on neither flushes, nor compaction, nor the plan.
+//! Each query runs in several storage states, with and without optimizations. Its result must not
+//! depend on flushes, compaction or the plan.
 //!
 //! ```text
-//! write                 points, one a line (see `node`)
-//! query                 a question, `----`, its answer as CSV; (nothing): a row of one column without a value, which CSV
-//!                       writes as an empty line
-//! error WORDS           a question whose error is its own fault, and has these words
+//! write         points, one per line (see `node`)
+//! query         a query, `----`, and its result as CSV; `(nothing)` stands for a
+//!               single NULL column, which CSV writes as an empty line
+//! error WORDS   a query that must fail with a client error that contains WORDS
 //! ```
 
-use crate::node::{Node, stale};
-use query::{RunOptions, Shortcuts};
+use crate::node::{TestNode, with_stale_values};
+use query::{Optimizations, RunOptions};
 
-/// Where the points are when the questions are asked.
+/// Location of the points when the queries run.
 #[derive(Clone, Copy, Debug)]
-enum State {
+enum StorageState {
     Memory,
     Files,
-    /// Older values in files, the real ones in memory.
+    /// Stale values in files, overwritten by the real ones in the memtable.
     MemoryOverFiles,
-    /// Older values and the real ones written in several files, then merged.
+    /// Stale and real values flushed to several files, then compacted.
     Compacted,
 }
 
 #[derive(Debug, PartialEq)]
-enum Step {
+enum Directive {
     Write(String),
     Query { sql: String, rows: String },
-    Error { words: String, sql: String },
+    Error { message: String, sql: String },
 }
 
-fn read(script: &str) -> Vec<(usize, Step)> {
-    let mut steps = Vec::new();
+fn parse_script(script: &str) -> Vec<(usize, Directive)> {
+    let mut directives = Vec::new();
     let mut lines = script.lines().enumerate().peekable();
-    while let Some((at, head)) = lines.next() {
-        if head.is_empty() || head.starts_with('#') {
+    while let Some((index, header)) = lines.next() {
+        if header.is_empty() || header.starts_with('#') {
             continue;
         }
         let mut body = Vec::new();
@@ -43,178 +43,178 @@ fn read(script: &str) -> Vec<(usize, Step)> {
             body.push(line);
         }
         let body = body.join("\n");
-        let step = match head.split_once(' ').unwrap_or((head, "")) {
-            ("write", "") => Step::Write(body),
+        let directive = match header.split_once(' ').unwrap_or((header, "")) {
+            ("write", "") => Directive::Write(body),
             ("query", "") => {
-                let (sql, rows) = body.split_once("\n----").unwrap_or_else(|| panic!("line {}: no ----", at + 1));
+                let (sql, rows) = body.split_once("\n----").unwrap_or_else(|| panic!("line {}: missing ----", index + 1));
                 let rows = rows.trim_start_matches('\n').replace("(nothing)", "");
-                Step::Query { sql: sql.to_owned(), rows }
+                Directive::Query { sql: sql.to_owned(), rows }
             }
-            ("error", words) => Step::Error { words: words.to_owned(), sql: body },
-            _ => panic!("line {}: {head}", at + 1),
+            ("error", message) => Directive::Error { message: message.to_owned(), sql: body },
+            _ => panic!("line {}: {header}", index + 1),
         };
-        steps.push((at + 1, step));
+        directives.push((index + 1, directive));
     }
-    steps
+    directives
 }
 
-async fn put(node: &Node, lines: &str, state: State) {
+async fn write_in_state(node: &TestNode, lines: &str, state: StorageState) {
     match state {
-        State::Memory => node.write(lines).await,
-        State::Files => {
+        StorageState::Memory => node.write(lines).await,
+        StorageState::Files => {
             node.write(lines).await;
-            node.ask("FLUSH").await;
+            node.query("FLUSH").await;
         }
-        State::MemoryOverFiles => {
-            node.write(&stale(lines)).await;
-            node.ask("FLUSH").await;
+        StorageState::MemoryOverFiles => {
+            node.write(&with_stale_values(lines)).await;
+            node.query("FLUSH").await;
             node.write(lines).await;
         }
-        State::Compacted => {
-            node.write(&stale(lines)).await;
-            node.ask("FLUSH").await;
+        StorageState::Compacted => {
+            node.write(&with_stale_values(lines)).await;
+            node.query("FLUSH").await;
             let all: Vec<&str> = lines.lines().collect();
             let (first, second) = all.split_at(all.len() / 2);
             node.write(&first.join("\n")).await;
-            node.ask("FLUSH").await;
+            node.query("FLUSH").await;
             node.write(&second.join("\n")).await;
-            node.ask("COMPACT").await;
+            node.query("COMPACT").await;
         }
     }
 }
 
-/// Runs one script in one state; tells everything that is not as it should be.
-async fn run(name: &str, script: &str, state: State) -> Vec<String> {
-    let node = Node::start().await;
-    let mut wrong = Vec::new();
-    for (line, step) in read(script) {
-        if let Step::Write(lines) = &step {
-            put(&node, lines, state).await;
+/// Runs one script in one storage state and returns a description of each failure.
+async fn run_script(name: &str, script: &str, state: StorageState) -> Vec<String> {
+    let node = TestNode::start().await;
+    let mut failures = Vec::new();
+    for (line, directive) in parse_script(script) {
+        if let Directive::Write(lines) = &directive {
+            write_in_state(&node, lines, state).await;
             continue;
         }
-        for shortcuts in [Shortcuts::On, Shortcuts::Off] {
-            let place = format!("{name}:{line} ({state:?}, shortcuts {shortcuts:?})");
-            let options = RunOptions { shortcuts, ..RunOptions::default() };
-            match &step {
-                Step::Write(_) => unreachable!("done above"),
-                Step::Query { sql, rows } => match node.csv(sql, options).await {
-                    Ok(answer) if answer.trim_end() == rows.trim_end() => {}
-                    Ok(answer) => wrong.push(format!("{place}\n{sql}\nexpected:\n{rows}\ngot:\n{answer}")),
-                    Err(e) => wrong.push(format!("{place}\n{sql}\n{e}")),
+        for optimizations in [Optimizations::On, Optimizations::Off] {
+            let location = format!("{name}:{line} ({state:?}, shortcuts {optimizations:?})");
+            let options = RunOptions { optimizations, ..RunOptions::default() };
+            match &directive {
+                Directive::Write(_) => unreachable!("writes are handled above"),
+                Directive::Query { sql, rows } => match node.try_query(sql, options).await {
+                    Ok(result) if result.trim_end() == rows.trim_end() => {}
+                    Ok(result) => failures.push(format!("{location}\n{sql}\nexpected:\n{rows}\ngot:\n{result}")),
+                    Err(e) => failures.push(format!("{location}\n{sql}\n{e}")),
                 },
-                Step::Error { words, sql } => match node.csv(sql, options).await {
-                    Ok(answer) => wrong.push(format!("{place}\n{sql}\nexpected the error {words}, got:\n{answer}")),
-                    Err(e) if e.kind() == model::ErrorKind::YourRequest && e.to_string().contains(words.as_str()) => {}
-                    Err(e) => wrong.push(format!("{place}\n{sql}\nexpected the error {words}, got: {e}")),
+                Directive::Error { message, sql } => match node.try_query(sql, options).await {
+                    Ok(result) => failures.push(format!("{location}\n{sql}\nexpected the error {message}, got:\n{result}")),
+                    Err(e) if e.kind() == model::ErrorKind::InvalidRequest && e.to_string().contains(message.as_str()) => {}
+                    Err(e) => failures.push(format!("{location}\n{sql}\nexpected the error {message}, got: {e}")),
                 },
             }
         }
     }
     node.cluster.shutdown().await;
-    wrong
+    failures
 }
 
-const ALL: [State; 4] = [State::Memory, State::Files, State::MemoryOverFiles, State::Compacted];
-/// For scripts about the plan rather than the rows.
-const FIRST_AND_LAST: [State; 2] = [State::Memory, State::Compacted];
+const ALL_STATES: [StorageState; 4] = [StorageState::Memory, StorageState::Files, StorageState::MemoryOverFiles, StorageState::Compacted];
+/// For scripts that test planning rather than storage.
+const MEMORY_AND_COMPACTED: [StorageState; 2] = [StorageState::Memory, StorageState::Compacted];
 
-async fn answers(name: &str, states: &[State]) {
+async fn check_script(name: &str, states: &[StorageState]) {
     let script = std::fs::read_to_string(format!("{}/tests/sql/{name}", env!("CARGO_MANIFEST_DIR"))).unwrap();
-    let mut wrong = Vec::new();
+    let mut failures = Vec::new();
     for state in states {
-        wrong.extend(run(name, &script, *state).await);
+        failures.extend(run_script(name, &script, *state).await);
     }
-    assert!(wrong.is_empty(), "{} answers are wrong:\n\n{}", wrong.len(), wrong.join("\n\n"));
+    assert!(failures.is_empty(), "{} results differ:\n\n{}", failures.len(), failures.join("\n\n"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rows_come_back_as_they_were_written() {
-    answers("rows.slt", &ALL).await;
+async fn rows_round_trip() {
+    check_script("rows.slt", &ALL_STATES).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn filters_leave_exactly_their_rows() {
-    answers("filters.slt", &ALL).await;
+async fn filters_select_exactly_the_matching_rows() {
+    check_script("filters.slt", &ALL_STATES).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn groups_and_buckets_add_up() {
-    answers("groups.slt", &ALL).await;
+async fn groups_and_buckets_aggregate_correctly() {
+    check_script("groups.slt", &ALL_STATES).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn latest_is_the_newest_row_of_each_series() {
-    answers("latest.slt", &ALL).await;
+async fn latest_returns_the_last_row_of_each_series() {
+    check_script("latest.slt", &ALL_STATES).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn names_keep_their_case() {
-    answers("names.slt", &FIRST_AND_LAST).await;
+async fn identifiers_are_case_sensitive() {
+    check_script("names.slt", &MEMORY_AND_COMPACTED).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn where_there_is_null_no_row_is_lost_or_made_up() {
-    answers("nulls.slt", &FIRST_AND_LAST).await;
+async fn nulls_follow_sql_semantics() {
+    check_script("nulls.slt", &MEMORY_AND_COMPACTED).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn joins_windows_and_subqueries_agree_on_one_read_point() {
-    answers("relations.slt", &FIRST_AND_LAST).await;
+async fn joins_windows_and_subqueries_share_one_read_view() {
+    check_script("relations.slt", &MEMORY_AND_COMPACTED).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn answers_are_those_of_sql_where_datafusion_has_others() {
-    answers("corrections.slt", &FIRST_AND_LAST).await;
+async fn workarounds_restore_sql_semantics() {
+    check_script("corrections.slt", &MEMORY_AND_COMPACTED).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn windows_and_aggregates_have_their_rows_and_their_digits() {
-    answers("windows.slt", &FIRST_AND_LAST).await;
+async fn window_frames_and_aggregates_are_exact() {
+    check_script("windows.slt", &MEMORY_AND_COMPACTED).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_time_keeps_its_hours_and_its_instant() {
-    answers("times.slt", &FIRST_AND_LAST).await;
+async fn temporal_arithmetic_is_exact() {
+    check_script("times.slt", &MEMORY_AND_COMPACTED).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_local_time_is_that_of_its_own_zone() {
-    answers("zones.slt", &FIRST_AND_LAST).await;
+async fn local_times_use_their_own_zone() {
+    check_script("zones.slt", &MEMORY_AND_COMPACTED).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_aggregate_has_an_order_where_that_matters() {
-    answers("aggregates.slt", &FIRST_AND_LAST).await;
+async fn aggregates_honor_order_by_where_it_matters() {
+    check_script("aggregates.slt", &MEMORY_AND_COMPACTED).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_mistake_in_a_statement_is_told_with_its_way_out() {
-    answers("mistakes.slt", &[State::Memory]).await;
+async fn sql_errors_include_a_hint() {
+    check_script("mistakes.slt", &[StorageState::Memory]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn system_tables_describe_what_is_there() {
-    answers("system.slt", &FIRST_AND_LAST).await;
+async fn system_tables_reflect_current_state() {
+    check_script("system.slt", &MEMORY_AND_COMPACTED).await;
 }
 
 #[test]
-fn a_script_is_read_step_by_step() {
-    let steps = read("# remark\nwrite\nt a=b v=1 1\n\nquery\nSELECT 1\n----\na\n1\n\nerror not found\nSELECT x");
+fn parses_script_directives() {
+    let directives = parse_script("# remark\nwrite\nt a=b v=1 1\n\nquery\nSELECT 1\n----\na\n1\n\nerror not found\nSELECT x");
     assert_eq!(
-        steps.into_iter().map(|(_, s)| s).collect::<Vec<_>>(),
+        directives.into_iter().map(|(_, s)| s).collect::<Vec<_>>(),
         [
-            Step::Write("t a=b v=1 1".to_owned()),
-            Step::Query { sql: "SELECT 1".to_owned(), rows: "a\n1".to_owned() },
-            Step::Error { words: "not found".to_owned(), sql: "SELECT x".to_owned() },
+            Directive::Write("t a=b v=1 1".to_owned()),
+            Directive::Query { sql: "SELECT 1".to_owned(), rows: "a\n1".to_owned() },
+            Directive::Error { message: "not found".to_owned(), sql: "SELECT x".to_owned() },
         ]
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_database_has_a_name_that_sql_keeps_for_itself_however_it_is_written() {
-    let node = Node::start().await;
+async fn reserved_database_names_are_rejected_in_any_case() {
+    let node = TestNode::start().await;
     for name in ["system", "System", "INFORMATION_SCHEMA"] {
-        let e = node.csv(&format!("CREATE DATABASE {name}"), RunOptions::default()).await.unwrap_err();
+        let e = node.try_query(&format!("CREATE DATABASE {name}"), RunOptions::default()).await.unwrap_err();
         assert!(e.to_string().contains("reserved"), "{name}: {e}");
     }
     node.cluster.shutdown().await;

@@ -1,9 +1,10 @@
-//! A car: parked most of the day and then silent, on journeys at rush hour and then talkative.
+//! A car. It is parked most of the day and reports rarely. Trips are most likely at rush hour, and
+//! it reports frequently during them.
 
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-use super::{Kind, Moment, wander};
+use super::{DeviceBehavior, ReportTime, random_walk};
 use crate::line::{FieldKind, FieldSpec, Value};
 
 pub(super) const FIELDS: [FieldSpec; 9] = [
@@ -30,8 +31,8 @@ pub(super) struct Car {
     charge: i64,
     temp: i64,
     odometer: i64,
-    /// Reports left of a journey.
-    journey: u32,
+    /// Remaining reports of the current trip.
+    trip_reports_left: u32,
 }
 
 impl Car {
@@ -44,32 +45,32 @@ impl Car {
             charge: rng.random_range(200..=1_000),
             temp: 200,
             odometer: rng.random_range(0..=200_000_000),
-            journey: 0,
+            trip_reports_left: 0,
         }
     }
 }
 
-impl Kind for Car {
-    fn report(&mut self, now: Moment, rng: &mut SmallRng, values: &mut [Value]) {
-        let rush = (7.0..9.5).contains(&now.hour) || (16.0..19.0).contains(&now.hour);
-        if self.journey > 0 {
-            self.journey -= 1;
-            wander(&mut self.speed, 80, 0, 1_400, rng);
-            wander(&mut self.heading, 12, 0, 359, rng);
+impl DeviceBehavior for Car {
+    fn report(&mut self, now: ReportTime, rng: &mut SmallRng, values: &mut [Value]) {
+        let is_rush_hour = (7.0..9.5).contains(&now.hour) || (16.0..19.0).contains(&now.hour);
+        if self.trip_reports_left > 0 {
+            self.trip_reports_left -= 1;
+            random_walk(&mut self.speed, 80, 0, 1_400, rng);
+            random_walk(&mut self.heading, 12, 0, 359, rng);
             let metres = (self.speed as f64 / 36.0 * now.elapsed_s.min(60.0)) as i64;
             self.odometer += metres;
             let angle = (self.heading as f64).to_radians();
             self.lat = (self.lat + (metres as f64 * 0.9 * angle.cos()) as i64).clamp(-9_000_000, 9_000_000);
             self.lon = (self.lon + (metres as f64 * 1.2 * angle.sin()) as i64).clamp(-18_000_000, 18_000_000);
             self.charge = (self.charge - rng.random_range(0..=1)).max(0);
-            wander(&mut self.temp, 9, 150, 1_100, rng);
-            if self.journey == 0 {
+            random_walk(&mut self.temp, 9, 150, 1_100, rng);
+            if self.trip_reports_left == 0 {
                 self.speed = 0;
             }
         } else {
             self.charge = (self.charge + 12).min(1_000);
-            if !now.asleep() && rng.random_bool(if rush { 0.25 } else { 0.05 }) {
-                self.journey = rng.random_range(20..=600);
+            if !now.is_night() && rng.random_bool(if is_rush_hour { 0.25 } else { 0.05 }) {
+                self.trip_reports_left = rng.random_range(20..=600);
                 self.speed = 150;
             }
         }
@@ -81,12 +82,12 @@ impl Kind for Car {
             Value::Fixed(self.charge),
             Value::Fixed(self.temp),
             Value::Int(self.odometer),
-            Value::Bool(self.journey > 0),
+            Value::Bool(self.trip_reports_left > 0),
             if rng.random_bool(0.01) { Value::Text(FAULTS[rng.random_range(0..FAULTS.len())]) } else { Value::Missing },
         ]);
     }
 
-    fn pause(&self, rng: &mut SmallRng) -> f64 {
-        if self.journey > 0 { 0.1 } else { rng.random_range(10.0..30.0) }
+    fn interval_factor(&self, rng: &mut SmallRng) -> f64 {
+        if self.trip_reports_left > 0 { 0.1 } else { rng.random_range(10.0..30.0) }
     }
 }

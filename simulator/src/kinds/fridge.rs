@@ -1,9 +1,10 @@
-//! A fridge: a compressor that cycles, a door that opens at meal times, a report every six intervals.
+//! A fridge. Its compressor cycles, it is opened mostly at meal times, and it reports every six
+//! intervals.
 
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-use super::{Kind, Moment};
+use super::{DeviceBehavior, ReportTime};
 use crate::line::{FieldKind, FieldSpec, Value};
 
 pub(super) const FIELDS: [FieldSpec; 6] = [
@@ -21,23 +22,29 @@ pub(super) struct Fridge {
     inside: f64,
     freezer: f64,
     compressor: bool,
-    door: bool,
-    doors: i64,
+    is_open: bool,
+    open_count: i64,
 }
 
 impl Fridge {
     pub(super) fn new(rng: &mut SmallRng) -> Fridge {
-        Fridge { inside: rng.random_range(3.0..6.0), freezer: rng.random_range(-21.0..-17.0), compressor: false, door: false, doors: 0 }
+        Fridge {
+            inside: rng.random_range(3.0..6.0),
+            freezer: rng.random_range(-21.0..-17.0),
+            compressor: false,
+            is_open: false,
+            open_count: 0,
+        }
     }
 }
 
-impl Kind for Fridge {
-    fn report(&mut self, now: Moment, rng: &mut SmallRng, values: &mut [Value]) {
-        let meal = [7.5, 12.5, 19.0].iter().any(|m| (now.hour - m).abs() < 1.0);
-        self.door = rng.random_bool(if meal { 0.15 } else { 0.01 });
-        self.doors += i64::from(self.door);
+impl DeviceBehavior for Fridge {
+    fn report(&mut self, now: ReportTime, rng: &mut SmallRng, values: &mut [Value]) {
+        let is_meal_time = [7.5, 12.5, 19.0].iter().any(|m| (now.hour - m).abs() < 1.0);
+        self.is_open = rng.random_bool(if is_meal_time { 0.15 } else { 0.01 });
+        self.open_count += i64::from(self.is_open);
         let minutes = (now.elapsed_s / 60.0).min(30.0);
-        self.inside += if self.door { 0.9 } else { 0.04 } * minutes - if self.compressor { 0.12 * minutes } else { 0.0 };
+        self.inside += if self.is_open { 0.9 } else { 0.04 } * minutes - if self.compressor { 0.12 * minutes } else { 0.0 };
         self.freezer += 0.02 * minutes - if self.compressor { 0.06 * minutes } else { 0.0 };
         self.inside = self.inside.clamp(1.0, 22.0);
         self.freezer = self.freezer.clamp(-24.0, 0.0);
@@ -47,13 +54,13 @@ impl Kind for Fridge {
             Value::Fixed((self.inside * 100.0).round() as i64),
             Value::Fixed((self.freezer * 100.0).round() as i64),
             Value::Bool(self.compressor),
-            Value::Bool(self.door),
-            Value::Int(self.doors),
+            Value::Bool(self.is_open),
+            Value::Int(self.open_count),
             Value::Fixed(power),
         ]);
     }
 
-    fn pause(&self, _rng: &mut SmallRng) -> f64 {
-        if self.door { 1.0 } else { 6.0 }
+    fn interval_factor(&self, _rng: &mut SmallRng) -> f64 {
+        if self.is_open { 1.0 } else { 6.0 }
     }
 }

@@ -1,9 +1,10 @@
-//! A phone: its battery drains and charges at night, its owner walks by day, its radio gets better and worse.
+//! A phone. Its battery drains by day and charges at night, its owner takes walks, and its signal
+//! strength varies.
 
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-use super::{Kind, Moment, wander};
+use super::{DeviceBehavior, ReportTime, random_walk};
 use crate::line::{FieldKind, FieldSpec, Value};
 
 pub(super) const FIELDS: [FieldSpec; 10] = [
@@ -29,7 +30,7 @@ pub(super) const MODELS: [(&str, &str); 6] = [
 ];
 
 pub(super) struct Phone {
-    /// With its fraction: of a short interval it is all that changes.
+    /// Stored as a float, because the change within a short interval is less than one unit.
     battery: f64,
     charging: bool,
     temp: i64,
@@ -40,8 +41,8 @@ pub(super) struct Phone {
     lat: i64,
     lon: i64,
     screen: bool,
-    /// Reports left of a walk.
-    walk: u32,
+    /// Remaining reports of the current walk.
+    walk_reports_left: u32,
 }
 
 impl Phone {
@@ -57,40 +58,40 @@ impl Phone {
             lat: rng.random_range(-550_000..=650_000),
             lon: rng.random_range(-1_200_000..=1_500_000),
             screen: false,
-            walk: 0,
+            walk_reports_left: 0,
         }
     }
 }
 
-impl Kind for Phone {
-    fn report(&mut self, now: Moment, rng: &mut SmallRng, values: &mut [Value]) {
-        let awake = !now.asleep();
-        if self.walk > 0 {
-            self.walk -= 1;
+impl DeviceBehavior for Phone {
+    fn report(&mut self, now: ReportTime, rng: &mut SmallRng, values: &mut [Value]) {
+        let awake = !now.is_night();
+        if self.walk_reports_left > 0 {
+            self.walk_reports_left -= 1;
             self.steps += rng.random_range(8..=22) * (now.elapsed_s / 10.0).ceil() as i64;
-            wander(&mut self.lat, 2, -900_000, 900_000, rng);
-            wander(&mut self.lon, 2, -1_800_000, 1_800_000, rng);
+            random_walk(&mut self.lat, 2, -900_000, 900_000, rng);
+            random_walk(&mut self.lon, 2, -1_800_000, 1_800_000, rng);
         } else if awake && rng.random_bool(0.02 * now.daylight()) {
-            self.walk = rng.random_range(6..=180);
+            self.walk_reports_left = rng.random_range(6..=180);
         }
         if now.hour < 0.2 {
             self.steps = 0;
         }
         self.screen = if awake { rng.random_bool(0.3) } else { rng.random_bool(0.01) };
         self.charging = match self.charging {
-            true => self.battery < 10_000.0 || now.asleep(),
-            false => self.battery < 1_500.0 || (now.asleep() && rng.random_bool(0.02)),
+            true => self.battery < 10_000.0 || now.is_night(),
+            false => self.battery < 1_500.0 || (now.is_night() && rng.random_bool(0.02)),
         };
         let drain = if self.screen { 0.3 } else { 0.05 } * now.elapsed_s;
         let gain = 0.9 * now.elapsed_s;
         let change = if self.charging { gain } else { -drain };
         self.battery = (self.battery + change * 2.0).clamp(0.0, 10_000.0);
-        wander(&mut self.load, if self.screen { 600 } else { 80 }, 50, 10_000, rng);
-        wander(&mut self.temp, 12, 2_000, 5_500, rng);
-        wander(&mut self.memory, 40, 150, 8_000, rng);
-        wander(&mut self.signal, 2, -120, -50, rng);
-        // Indoors and asleep there is no position now and then.
-        let located = awake || rng.random_bool(0.9);
+        random_walk(&mut self.load, if self.screen { 600 } else { 80 }, 50, 10_000, rng);
+        random_walk(&mut self.temp, 12, 2_000, 5_500, rng);
+        random_walk(&mut self.memory, 40, 150, 8_000, rng);
+        random_walk(&mut self.signal, 2, -120, -50, rng);
+        // At night the phone is indoors and sometimes has no position.
+        let has_position = awake || rng.random_bool(0.9);
         values.copy_from_slice(&[
             Value::Fixed(self.battery as i64),
             Value::Bool(self.charging),
@@ -99,8 +100,8 @@ impl Kind for Phone {
             Value::Int(self.memory),
             Value::Int(self.signal),
             Value::Int(self.steps),
-            if located { Value::Fixed(self.lat) } else { Value::Missing },
-            if located { Value::Fixed(self.lon) } else { Value::Missing },
+            if has_position { Value::Fixed(self.lat) } else { Value::Missing },
+            if has_position { Value::Fixed(self.lon) } else { Value::Missing },
             Value::Bool(self.screen),
         ]);
     }

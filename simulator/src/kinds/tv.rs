@@ -1,9 +1,10 @@
-//! A TV: off most of the time and then nearly silent, on in the evening, its channel zapped through.
+//! A TV. It is off most of the time and then reports rarely. It is mostly on in the evening, with
+//! occasional source changes.
 
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-use super::{Kind, Moment};
+use super::{DeviceBehavior, ReportTime};
 use crate::line::{FieldKind, FieldSpec, Value};
 
 pub(super) const FIELDS: [FieldSpec; 5] = [
@@ -31,8 +32,8 @@ impl Tv {
     }
 }
 
-impl Kind for Tv {
-    fn report(&mut self, now: Moment, rng: &mut SmallRng, values: &mut [Value]) {
+impl DeviceBehavior for Tv {
+    fn report(&mut self, now: ReportTime, rng: &mut SmallRng, values: &mut [Value]) {
         let evening = (18.0..23.5).contains(&now.hour);
         self.on =
             if self.on { rng.random_bool(if evening { 0.995 } else { 0.95 }) } else { rng.random_bool(if evening { 0.1 } else { 0.01 }) };
@@ -54,7 +55,7 @@ impl Kind for Tv {
         ]);
     }
 
-    fn pause(&self, _rng: &mut SmallRng) -> f64 {
+    fn interval_factor(&self, _rng: &mut SmallRng) -> f64 {
         if self.on { 1.0 } else { 30.0 }
     }
 }

@@ -1,9 +1,10 @@
-//! A watch: a heart that beats slower at night and faster in a workout, steps, and a small battery.
+//! A smartwatch. It reports a heart rate that is lower at night and higher during workouts, steps,
+//! and the level of a small battery.
 
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-use super::{Kind, Moment, wander};
+use super::{DeviceBehavior, ReportTime, random_walk};
 use crate::line::{FieldKind, FieldSpec, Value};
 
 pub(super) const FIELDS: [FieldSpec; 10] = [
@@ -31,11 +32,11 @@ pub(super) struct Watch {
     calories: i64,
     stress: i64,
     altitude: i64,
-    /// With its fraction: of a short interval it is all that changes.
+    /// Stored as a float, because the change within a short interval is less than one unit.
     battery: f64,
     charging: bool,
-    /// Reports left of a workout.
-    workout: u32,
+    /// Remaining reports of the current workout.
+    workout_reports_left: u32,
 }
 
 impl Watch {
@@ -51,38 +52,38 @@ impl Watch {
             altitude: rng.random_range(0..=80_000),
             battery: rng.random_range(2_000..=10_000_i64) as f64,
             charging: false,
-            workout: 0,
+            workout_reports_left: 0,
         }
     }
 }
 
-impl Kind for Watch {
-    fn report(&mut self, now: Moment, rng: &mut SmallRng, values: &mut [Value]) {
-        if self.workout > 0 {
-            self.workout -= 1;
-        } else if !now.asleep() && rng.random_bool(0.002) {
-            self.workout = rng.random_range(30..=400);
+impl DeviceBehavior for Watch {
+    fn report(&mut self, now: ReportTime, rng: &mut SmallRng, values: &mut [Value]) {
+        if self.workout_reports_left > 0 {
+            self.workout_reports_left -= 1;
+        } else if !now.is_night() && rng.random_bool(0.002) {
+            self.workout_reports_left = rng.random_range(30..=400);
         }
-        let rest = if now.asleep() { 52 } else { 68 };
-        let goal = if self.workout > 0 { 145 } else { rest };
-        self.heart = (self.heart + (goal - self.heart) / 8 + rng.random_range(-2..=2)).clamp(38, 205);
+        let resting_rate = if now.is_night() { 52 } else { 68 };
+        let target_rate = if self.workout_reports_left > 0 { 145 } else { resting_rate };
+        self.heart = (self.heart + (target_rate - self.heart) / 8 + rng.random_range(-2..=2)).clamp(38, 205);
         if now.hour < 0.2 {
             self.steps = 0;
             self.calories = 0;
         }
-        if self.workout > 0 || rng.random_bool(0.3 * now.daylight()) {
+        if self.workout_reports_left > 0 || rng.random_bool(0.3 * now.daylight()) {
             self.steps += rng.random_range(2..=26);
         }
         self.calories += self.heart * 2 / 3;
         self.charging = if self.charging { self.battery < 10_000.0 } else { self.battery < 1_000.0 };
         let change = now.elapsed_s * if self.charging { 1.4 } else { -0.1 };
         self.battery = (self.battery + change).clamp(0.0, 10_000.0);
-        wander(&mut self.spo2, 8, 9_000, 10_000, rng);
-        wander(&mut self.skin, 4, 2_900, 3_800, rng);
-        wander(&mut self.hrv, 60, 1_000, 15_000, rng);
-        wander(&mut self.stress, 2, 0, 100, rng);
-        wander(&mut self.altitude, if self.workout > 0 { 90 } else { 6 }, -20_000, 400_000, rng);
-        // On its charger a watch feels no pulse.
+        random_walk(&mut self.spo2, 8, 9_000, 10_000, rng);
+        random_walk(&mut self.skin, 4, 2_900, 3_800, rng);
+        random_walk(&mut self.hrv, 60, 1_000, 15_000, rng);
+        random_walk(&mut self.stress, 2, 0, 100, rng);
+        random_walk(&mut self.altitude, if self.workout_reports_left > 0 { 90 } else { 6 }, -20_000, 400_000, rng);
+        // A charging watch is not worn and measures no pulse.
         let worn = !self.charging;
         values.copy_from_slice(&[
             if worn { Value::Int(self.heart) } else { Value::Missing },
@@ -94,7 +95,7 @@ impl Kind for Watch {
             Value::Int(self.stress),
             Value::Fixed(self.altitude),
             Value::Fixed(self.battery as i64),
-            Value::Bool(self.workout > 0),
+            Value::Bool(self.workout_reports_left > 0),
         ]);
     }
 }

@@ -1,5 +1,6 @@
-//! Rows of a fleet as the memtable gives them: sorted batches in memory.
-#![allow(dead_code, reason = "each bench uses its part")]
+//! Benchmark fixture: sorted in-memory batches of fleet telemetry, as a memtable would produce
+//! them.
+#![allow(dead_code, reason = "each benchmark uses only part of this module")]
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -9,9 +10,9 @@ use model::schema::NewColumn;
 use model::{ColumnType, DatabaseId, Epoch, LogIndex, ReplicaId, TableId, TableSchema};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
-use storage::disk::RealDisk;
+use storage::disk::LocalFileSystem;
 use storage::manifest::FileMeta;
-use storage::parquet_file::{Effort, NewFile, ParquetFiles};
+use storage::parquet_file::{EncodingProfile, FileSpec, ParquetFiles};
 use storage::scan::arrow_schema;
 use tempfile::TempDir;
 
@@ -32,7 +33,7 @@ pub(crate) fn table() -> Arc<TableSchema> {
     Arc::new(table)
 }
 
-/// Ten seconds between a device's rows; `part` follows `part - 1` in time.
+/// Generated rows, ten seconds apart per device. Each `part` follows `part - 1` in time.
 pub(crate) struct Fleet {
     pub batches: Vec<RecordBatch>,
     pub part: usize,
@@ -40,29 +41,30 @@ pub(crate) struct Fleet {
 
 impl Fleet {
     pub(crate) fn new(part: usize, rows_per_device: usize) -> Fleet {
-        let mut random = SmallRng::seed_from_u64(part as u64);
+        let mut rng = SmallRng::seed_from_u64(part as u64);
         let schema = arrow_schema(&table());
         let start = i64::from(DAY) * model::Timestamp::DAY + (part * rows_per_device) as i64 * 10_000_000_000;
         let mut batches = Vec::new();
-        let mut rows = Rows::default();
+        let mut rows = RowBuffer::default();
         for device in 0..DEVICES {
-            let mut floats: [i64; 6] = std::array::from_fn(|_| random.random_range(-20_000..20_000));
-            let mut ints: [i64; 3] = [random.random_range(0..10_000), 70, -80];
-            let mut charging = random.random_bool(0.2);
+            let mut floats: [i64; 6] = std::array::from_fn(|_| rng.random_range(-20_000..20_000));
+            let mut ints: [i64; 3] = [rng.random_range(0..10_000), 70, -80];
+            let mut charging = rng.random_bool(0.2);
             for row in 0..rows_per_device {
-                // Devices report at the same second of their interval, give or take some milliseconds.
-                let jitter = (device as i64 % 10_000 * 1_000_000) + random.random_range(0..20) * 1_000_000;
+                // Each device reports at a fixed offset within the interval, with a few
+                // milliseconds of jitter.
+                let jitter = (device as i64 % 10_000 * 1_000_000) + rng.random_range(0..20) * 1_000_000;
                 rows.times.push(start + row as i64 * 10_000_000_000 + jitter);
                 rows.devices.push(device);
                 for ((walk, (_, scale)), column) in floats.iter_mut().zip(FLOATS).zip(&mut rows.floats) {
-                    *walk += random.random_range(-12..=12);
+                    *walk += rng.random_range(-12..=12);
                     column.push(*walk as f64 / scale);
                 }
-                ints[0] += random.random_range(0..15);
-                ints[1] = (ints[1] + random.random_range(-2..=2)).clamp(50, 180);
-                ints[2] = (ints[2] + random.random_range(-1..=1)).clamp(-110, -50);
+                ints[0] += rng.random_range(0..15);
+                ints[1] = (ints[1] + rng.random_range(-2..=2)).clamp(50, 180);
+                ints[2] = (ints[2] + rng.random_range(-1..=1)).clamp(-110, -50);
                 rows.ints.iter_mut().zip(ints).for_each(|(column, value)| column.push(value));
-                charging ^= random.random_bool(0.01);
+                charging ^= rng.random_bool(0.01);
                 rows.charging.push(charging);
                 if rows.times.len() == BATCH_ROWS {
                     batches.push(std::mem::take(&mut rows).batch(&schema));
@@ -81,7 +83,7 @@ impl Fleet {
 }
 
 #[derive(Default)]
-struct Rows {
+struct RowBuffer {
     times: Vec<i64>,
     devices: Vec<usize>,
     floats: [Vec<f64>; 6],
@@ -89,44 +91,53 @@ struct Rows {
     charging: Vec<bool>,
 }
 
-impl Rows {
+impl RowBuffer {
     fn batch(self, schema: &arrow::datatypes::SchemaRef) -> RecordBatch {
-        let text =
-            |of: &dyn Fn(usize) -> String| -> ArrayRef { Arc::new(StringViewArray::from_iter_values(self.devices.iter().map(|&d| of(d)))) };
+        let tag_column = |value_for: &dyn Fn(usize) -> String| -> ArrayRef {
+            Arc::new(StringViewArray::from_iter_values(self.devices.iter().map(|&d| value_for(d))))
+        };
         let mut columns: Vec<ArrayRef> = vec![
             Arc::new(TimestampNanosecondArray::from(self.times)),
-            text(&|d| format!("device-{d:012}")),
-            text(&|d| format!("model-{}", d % 40)),
-            text(&|d| format!("os-{}", d % 7)),
-            text(&|d| ["eu-west", "us-east", "ap-south"][d % 3].to_owned()),
+            tag_column(&|d| format!("device-{d:012}")),
+            tag_column(&|d| format!("model-{}", d % 40)),
+            tag_column(&|d| format!("os-{}", d % 7)),
+            tag_column(&|d| ["eu-west", "us-east", "ap-south"][d % 3].to_owned()),
         ];
         columns.extend(self.floats.into_iter().map(|c| Arc::new(Float64Array::from(c)) as ArrayRef));
         columns.extend(self.ints.into_iter().map(|c| Arc::new(Int64Array::from(c)) as ArrayRef));
         columns.push(Arc::new(BooleanArray::from(self.charging)));
-        RecordBatch::try_new(schema.clone(), columns).expect("the columns of the table")
+        RecordBatch::try_new(schema.clone(), columns).expect("the columns match the schema")
     }
 }
 
-/// A folder on this machine's disk.
-pub(crate) struct Place {
+/// A Parquet file store in a temporary directory on the local disk.
+pub(crate) struct FileFixture {
     pub files: Arc<ParquetFiles>,
     _dir: TempDir,
 }
 
-impl Place {
-    pub(crate) fn new() -> Place {
-        let dir = TempDir::new().expect("a temporary folder");
-        let files = ParquetFiles::new(Arc::new(RealDisk), PathBuf::from(dir.path()), ReplicaId(1));
-        Place { files, _dir: dir }
+impl FileFixture {
+    pub(crate) fn new() -> FileFixture {
+        let dir = TempDir::new().expect("create temporary directory");
+        let files = ParquetFiles::new(Arc::new(LocalFileSystem), PathBuf::from(dir.path()), ReplicaId(1));
+        FileFixture { files, _dir: dir }
     }
 
-    pub(crate) fn write(&self, fleet: &Fleet, effort: Effort) -> FileMeta {
+    pub(crate) fn write(&self, fleet: &Fleet, effort: EncodingProfile) -> FileMeta {
         let part = fleet.part as u64;
         let (from, to) = (LogIndex(part * 10), LogIndex(part * 10 + 9));
-        let new =
-            NewFile { database: "default".into(), table: table(), day: Some(DAY), level: 0, from, to, range_version: Epoch(1), effort };
-        let mut file = self.files.create(new).expect("a new file");
-        fleet.batches.iter().try_for_each(|batch| file.write(batch)).expect("room on the disk");
-        file.finish().expect("a verified file")
+        let new = FileSpec {
+            database: "default".into(),
+            table: table(),
+            day: Some(DAY),
+            level: 0,
+            from,
+            to,
+            range_version: Epoch(1),
+            profile: effort,
+        };
+        let mut file = self.files.create(new).expect("create file");
+        fleet.batches.iter().try_for_each(|batch| file.write(batch)).expect("write batch");
+        file.finish().expect("finish file")
     }
 }

@@ -1,5 +1,6 @@
-//! A shard in a temporary folder and the batches that a fleet of phones sends to it.
-#![allow(dead_code, reason = "each bench uses its part")]
+//! Benchmark fixture: a shard in a temporary directory, and write batches from a simulated fleet of
+//! phones.
+#![allow(dead_code, reason = "each benchmark uses only part of this module")]
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,13 +13,13 @@ use model::{
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
-use storage::disk::RealDisk;
+use storage::disk::LocalFileSystem;
 use storage::entry::RetryWindow;
-use storage::{Entry, ScanColumn, ScanRequest, Shard, ShardOptions, WritePart};
+use storage::{Entry, ScanColumn, ScanRequest, Shard, ShardOptions, ShardWrite};
 use tempfile::TempDir;
 
 pub(crate) const DEVICES: usize = 10_000;
-/// Rows of one request.
+/// Rows per request.
 pub(crate) const BATCH_ROWS: usize = 5_000;
 /// 2026-11-23.
 const START: i64 = 20_780 * Timestamp::DAY;
@@ -51,21 +52,25 @@ pub(crate) fn catalog() -> Catalog {
     Catalog { version: 1, databases: [(database.name.clone(), Arc::new(database))].into(), next_table: 100, ..Catalog::default() }
 }
 
-/// `rounds` rows of each device, ten seconds apart, in the order in which devices report, from round `first` on.
+/// Generates `rounds` rows per device, ten seconds apart, in arrival order and starting at round
+/// `first`.
 pub(crate) fn entries(first: usize, rounds: usize) -> Vec<Entry> {
     let table = table();
-    let mut random = SmallRng::seed_from_u64(first as u64);
+    let mut rng = SmallRng::seed_from_u64(first as u64);
     let keys: Vec<SeriesKey> = (0..DEVICES)
         .map(|d| {
             let tags = [format!("device-{d:012}"), format!("model-{}", d % 40), format!("os-{}", d % 7), format!("region-{}", d % 3)];
             SeriesKey::new(tags.iter().map(|t| Some(t.as_str())))
         })
         .collect();
-    // Not in the order of their names, in which sorted rows would be read from neighbouring places.
-    let mut turns: Vec<usize> = (0..DEVICES).collect();
-    turns.shuffle(&mut SmallRng::seed_from_u64(0));
+    // Shuffle the devices. In name order, a sorted read would access memory sequentially, which is
+    // unrealistic.
+    let mut arrival_order: Vec<usize> = (0..DEVICES).collect();
+    arrival_order.shuffle(&mut SmallRng::seed_from_u64(0));
     let rows: Vec<(usize, i64)> = (first..first + rounds)
-        .flat_map(|round| (0..).zip(&turns).map(move |(turn, &d)| (d, START + round as i64 * 10_000_000_000 + turn * 1_000_000)))
+        .flat_map(|round| {
+            (0..).zip(&arrival_order).map(move |(position, &d)| (d, START + round as i64 * 10_000_000_000 + position * 1_000_000))
+        })
         .collect();
     static SEQUENCE: AtomicU64 = AtomicU64::new(0);
     rows.chunks(BATCH_ROWS)
@@ -80,21 +85,21 @@ pub(crate) fn entries(first: usize, rounds: usize) -> Vec<Entry> {
                 let n = rows.len();
                 let values = match column.kind {
                     ColumnKind::Field(ColumnType::F64) => {
-                        Values::F64((0..n).map(|_| random.random_range(-9_000..9_000) as f64 / 100.0).collect())
+                        Values::F64((0..n).map(|_| rng.random_range(-9_000..9_000) as f64 / 100.0).collect())
                     }
-                    ColumnKind::Field(ColumnType::I64) => Values::I64((0..n).map(|_| random.random_range(0..10_000)).collect()),
+                    ColumnKind::Field(ColumnType::I64) => Values::I64((0..n).map(|_| rng.random_range(0..10_000)).collect()),
                     _ => {
                         let mut bits = Bitmap::default();
-                        (0..n).for_each(|_| bits.push(random.random_bool(0.2)));
+                        (0..n).for_each(|_| bits.push(rng.random_bool(0.2)));
                         Values::Bool(bits)
                     }
                 };
                 batch.columns.push(FieldColumn { id: column.id, values, valid: None });
             }
-            Entry::Write(vec![WritePart {
-                origin: 1,
+            Entry::Write(vec![ShardWrite {
+                producer_id: 1,
                 sequence: SEQUENCE.fetch_add(1, Ordering::Relaxed),
-                arrived: Timestamp(START),
+                arrived_at: Timestamp(START),
                 range_version: Epoch(1),
                 retry_window: RetryWindow::Recent,
                 batches: vec![batch],
@@ -103,58 +108,58 @@ pub(crate) fn entries(first: usize, rounds: usize) -> Vec<Entry> {
         .collect()
 }
 
-/// A shard and its log's length.
-pub(crate) struct Place {
+/// A shard and its next log index.
+pub(crate) struct ShardFixture {
     pub shard: Shard,
-    next: u64,
+    next_index: u64,
     _dir: TempDir,
 }
 
-impl Place {
-    pub(crate) fn new() -> Place {
-        let dir = TempDir::new().expect("a temporary folder");
+impl ShardFixture {
+    pub(crate) fn new() -> ShardFixture {
+        let dir = TempDir::new().expect("create temporary directory");
         let options = ShardOptions {
-            disk: Arc::new(RealDisk),
+            fs: Arc::new(LocalFileSystem),
             dir: dir.path().to_owned(),
             shard: ShardId(0),
             replica: ReplicaId(1),
-            last_rows_bytes: 64 << 20,
-            merge_room: Default::default(),
+            last_cache_bytes: 64 << 20,
+            compaction_budget: Default::default(),
         };
-        Place { shard: Shard::open(options).expect("a new shard"), next: 0, _dir: dir }
+        ShardFixture { shard: Shard::open(options).expect("a new shard"), next_index: 0, _dir: dir }
     }
 
     pub(crate) fn apply(&mut self, entry: &Entry) {
-        self.shard.apply(Term(1), LogIndex(self.next), entry);
-        self.next += 1;
+        self.shard.apply(Term(1), LogIndex(self.next_index), entry);
+        self.next_index += 1;
     }
 
-    pub(crate) fn with(entries: &[Entry]) -> Place {
-        let mut place = Place::new();
-        entries.iter().for_each(|entry| place.apply(entry));
-        place
+    pub(crate) fn with_entries(entries: &[Entry]) -> ShardFixture {
+        let mut fixture = ShardFixture::new();
+        entries.iter().for_each(|entry| fixture.apply(entry));
+        fixture
     }
 
-    /// Turns what is in memory into files.
+    /// Seals the memtable and flushes it to files.
     pub(crate) fn flush(&mut self) {
         self.apply(&Entry::Seal);
-        let edit = self.shard.flush(&catalog()).expect("room for files").expect("a sealed memtable");
+        let edit = self.shard.flush(&catalog()).expect("flush").expect("a sealed memtable");
         self.apply(&Entry::Manifest(edit));
     }
 
-    /// Reads what a request wants and counts its rows.
-    pub(crate) fn read(&self, request: &ScanRequest) -> usize {
+    /// Runs a scan and returns the number of rows.
+    pub(crate) fn count_rows(&self, request: &ScanRequest) -> usize {
         self.shard.view().scan(request).expect("a view").map(|batch| batch.expect("rows").num_rows()).sum()
     }
 }
 
-/// All rows and columns.
-pub(crate) fn everything() -> ScanRequest {
-    ScanRequest::whole(&table(), 8 * 1024)
+/// Returns a request for all rows and columns.
+pub(crate) fn full_scan() -> ScanRequest {
+    ScanRequest::full_table(&table(), 8 * 1024)
 }
 
-/// One field and time, as most dashboards ask.
-pub(crate) fn one_field() -> ScanRequest {
+/// Returns a request for `time` and one field, typical of a dashboard.
+pub(crate) fn one_field_scan() -> ScanRequest {
     let celsius = table().column("celsius").expect("a field").id;
-    ScanRequest { projection: vec![ScanColumn::Time, ScanColumn::Column(celsius)], ..everything() }
+    ScanRequest { projection: vec![ScanColumn::Time, ScanColumn::Column(celsius)], ..full_scan() }
 }

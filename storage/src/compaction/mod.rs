@@ -1,9 +1,11 @@
-//! Files become fewer, richer files: what is merged and when is [`plan`]'s choice, here it is done.
+//! Compaction execution: rewrites files as fewer, more highly compressed files. The [`picker`]
+//! decides what to compact and when.
 //!
-//! Inputs are read in the order of writes and merged by the same function as a scan, so the last write wins, field by field.
-//! Memory is bounded in bytes, however large a row is: two batches of 4 MiB and a page of each column for each input, and 256
-//! MiB for the row groups of all outputs. Rows older than the retention cutoff are left out. Outputs are verified and durable
-//! before they are given; a failed run leaves nothing behind.
+//! Inputs are read in write order and merged by the same function that scans use, so the last write
+//! wins field by field. Memory is bounded in bytes regardless of row size: two 4 MiB batches and
+//! one page per column for each input, and 256 MiB for the row groups of all outputs. Rows older
+//! than the retention cutoff are dropped. Outputs are verified and durable before they are
+//! returned, and a failed compaction leaves no files behind.
 
 pub mod plan;
 mod room;
@@ -16,28 +18,38 @@ use arrow::array::AsArray;
 use arrow::datatypes::TimestampNanosecondType;
 use model::{TableSchema, Timestamp};
 
-pub use self::plan::{Eagerness, Obstacles, Plan, Step, plan};
-pub use self::room::MergeRoom;
+pub use self::plan::{CompactionAction, CompactionConstraints, CompactionMode, CompactionPlan, pick_compaction};
+pub use self::room::CompactionBudget;
 use crate::Result;
-use crate::flush::{ByDay, columns_for, select};
+use crate::flush::{DayPartitionedWriter, file_schema_for, filter_rows};
 use crate::manifest::{FileMeta, ManifestEdit};
 use crate::merge;
-use crate::parquet_file::{Effort, NewFile, ParquetFiles};
+use crate::parquet_file::{EncodingProfile, FileSpec, ParquetFiles};
 use crate::range::HashRange;
-use crate::scan::{Rows, ScanColumn, ScanRequest, within};
+use crate::scan::{BatchIter, ScanColumn, ScanRequest, filter_by_hash_range};
 
-/// Rows of the batches that are merged: large enough for columns to pay, small enough for the cache.
+/// Rows per merged batch: large enough to amortize per-column overhead, small enough to fit in the
+/// CPU cache.
 const BATCH_ROWS: usize = 8 * 1024;
-/// Days whose files are written at the same time when `late/` files are cut; with more these are read several times.
-const DAYS_AT_ONCE: usize = 32;
-/// And their columns together: each has a compressor, which no row group counts.
-const COLUMNS_AT_ONCE: usize = 2_048;
+/// Maximum number of per-day outputs open at once when splitting `late/` files. With more days, the
+/// inputs are read several times.
+const MAX_OPEN_DAYS: usize = 32;
+/// Maximum total number of columns in the open outputs. Each column has a compressor, whose memory
+/// is not counted in the row group budget.
+const MAX_OPEN_COLUMNS: usize = 2_048;
 
-/// Runs a plan and gives the edit to propose. `database` and `table` are its table's, `cutoff` the first instant that its
-/// database keeps, `range` the shard's: rows outside of it are left out too.
+/// Executes a compaction plan and returns the manifest edit to propose.
+///
+/// `database` and `table` identify the plan's table. Rows older than `cutoff` (the database's
+/// retention cutoff) or outside `range` (the shard's hash range) are dropped.
+///
+/// # Errors
+///
+/// Fails if an input cannot be read or an output cannot be written. Outputs that were already
+/// written are removed.
 pub fn compact(
     files: &Arc<ParquetFiles>,
-    plan: &Plan,
+    plan: &CompactionPlan,
     database: Arc<str>,
     table: &Arc<TableSchema>,
     cutoff: Timestamp,
@@ -45,8 +57,8 @@ pub fn compact(
 ) -> Result<ManifestEdit> {
     let start = Instant::now();
     let mut outputs = Vec::new();
-    let written = write(files, plan, database, table, (cutoff, range), &mut outputs).and_then(|()| files.sync_folders(&outputs));
-    if let Err(error) = written {
+    let result = write_outputs(files, plan, database, table, (cutoff, range), &mut outputs).and_then(|()| files.sync_dirs(&outputs));
+    if let Err(error) = result {
         files.remove(outputs.iter().map(|f| f.path.as_str()));
         return Err(error);
     }
@@ -57,39 +69,54 @@ pub fn compact(
     Ok(ManifestEdit::Compact { inputs, outputs, replica: files.replica() })
 }
 
-fn write(
+fn write_outputs(
     files: &Arc<ParquetFiles>,
-    plan: &Plan,
+    plan: &CompactionPlan,
     database: Arc<str>,
     table: &Arc<TableSchema>,
-    kept: (Timestamp, HashRange),
+    bounds: (Timestamp, HashRange),
     outputs: &mut Vec<FileMeta>,
 ) -> Result<()> {
-    let read = if plan.step == Step::Expire { &[] } else { &plan.inputs[..] };
-    let table = &columns_for(table, &files.columns(read)?);
-    let ((from, to), range_version) = (plan.span(), kept.1.version);
-    let new = NewFile { database, table: table.clone(), day: None, level: plan.level(), from, to, range_version, effort: Effort::Rich };
-    match &plan.step {
-        Step::Expire => Ok(()),
-        Step::Merge(day) => merge_into(files, plan, new, &[*day], &[*day], kept, outputs),
-        Step::Late(apart) => {
-            let (own, shared) = plan::sift(&rows_of_days(files, plan, table, kept.0)?, apart);
-            for days in own.chunks((COLUMNS_AT_ONCE / (1 + table.columns().len())).clamp(1, DAYS_AT_ONCE)) {
-                merge_into(files, plan, new.clone(), days, days, kept, outputs)?;
+    let inputs_to_read = if plan.action == CompactionAction::Expire { &[] } else { &plan.inputs[..] };
+    let table = &file_schema_for(table, &files.columns(inputs_to_read)?);
+    let ((from, to), range_version) = (plan.log_range(), bounds.1.version);
+    let new_file = FileSpec {
+        database,
+        table: table.clone(),
+        day: None,
+        level: plan.level(),
+        from,
+        to,
+        range_version,
+        profile: EncodingProfile::Compact,
+    };
+    match &plan.action {
+        CompactionAction::Expire => Ok(()),
+        CompactionAction::Merge(day) => merge_into(files, plan, new_file, &[*day], &[*day], bounds, outputs),
+        CompactionAction::RewriteLate(separate_days) => {
+            let (own_file_days, shared_file_days) =
+                plan::partition_late_days(&count_rows_per_day(files, plan, table, bounds.0)?, separate_days);
+            for days in own_file_days.chunks((MAX_OPEN_COLUMNS / (1 + table.columns().len())).clamp(1, MAX_OPEN_DAYS)) {
+                merge_into(files, plan, new_file.clone(), days, days, bounds, outputs)?;
             }
-            if shared.is_empty() { Ok(()) } else { merge_into(files, plan, new, &shared, &[], kept, outputs) }
+            if shared_file_days.is_empty() { Ok(()) } else { merge_into(files, plan, new_file, &shared_file_days, &[], bounds, outputs) }
         }
     }
 }
 
-/// All rows of a table, unless their shard is closing.
-fn whole(files: &ParquetFiles, table: &Arc<TableSchema>) -> ScanRequest {
-    ScanRequest { stopped: files.closing().clone(), ..ScanRequest::whole(table, BATCH_ROWS) }
+/// Returns a request for all rows of a table. The scan is cancelled when the shard closes.
+fn full_scan_request(files: &ParquetFiles, table: &Arc<TableSchema>) -> ScanRequest {
+    ScanRequest { cancelled: files.closing().clone(), ..ScanRequest::full_table(table, BATCH_ROWS) }
 }
 
-/// How many rows the inputs have of each day; one that several of them have counts for each.
-fn rows_of_days(files: &Arc<ParquetFiles>, plan: &Plan, table: &Arc<TableSchema>, cutoff: Timestamp) -> Result<BTreeMap<i32, u64>> {
-    let request = ScanRequest { projection: vec![ScanColumn::Time], times: cutoff.0..=i64::MAX, ..whole(files, table) };
+/// Counts the input rows per day. A row that is in several inputs is counted once per input.
+fn count_rows_per_day(
+    files: &Arc<ParquetFiles>,
+    plan: &CompactionPlan,
+    table: &Arc<TableSchema>,
+    cutoff: Timestamp,
+) -> Result<BTreeMap<i32, u64>> {
+    let request = ScanRequest { projection: vec![ScanColumn::Time], times: cutoff.0..=i64::MAX, ..full_scan_request(files, table) };
     let mut days: BTreeMap<i32, u64> = BTreeMap::new();
     for meta in &plan.inputs {
         for batch in files.scan(meta, &request)? {
@@ -101,13 +128,14 @@ fn rows_of_days(files: &Arc<ParquetFiles>, plan: &Plan, table: &Arc<TableSchema>
     Ok(days)
 }
 
-/// Merges the inputs' rows of `days` into a file for each of those that are `apart`, and one `late/` file for the others.
+/// Merges the input rows of `days` into one file for each day in `separate_days`, and one `late/`
+/// file for the remaining days.
 fn merge_into(
     files: &Arc<ParquetFiles>,
-    plan: &Plan,
-    new: NewFile,
+    plan: &CompactionPlan,
+    new_file: FileSpec,
     days: &[i32],
-    apart: &[i32],
+    separate_days: &[i32],
     (cutoff, range): (Timestamp, HashRange),
     outputs: &mut Vec<FileMeta>,
 ) -> Result<()> {
@@ -115,22 +143,22 @@ fn merge_into(
     let start = first.saturating_mul(Timestamp::DAY);
     let end = last.saturating_mul(Timestamp::DAY).saturating_add(Timestamp::DAY - 1);
     let has_gaps = last - first >= days.len() as i64;
-    let table = new.table.clone();
-    let request = ScanRequest { times: cutoff.0.max(start)..=end, ..whole(files, &table) };
+    let table = new_file.table.clone();
+    let request = ScanRequest { times: cutoff.0.max(start)..=end, ..full_scan_request(files, &table) };
     let sources = plan.inputs.iter().map(|meta| {
         let rows = files.scan(meta, &request)?;
-        Ok(if range.is_narrower_than(meta.range_version) { within(range, &table, rows) } else { rows })
+        Ok(if range.is_narrower_than(meta.range_version) { filter_by_hash_range(range, &table, rows) } else { rows })
     });
-    let sources = sources.collect::<Result<Vec<Rows>>>()?;
-    let mut out = ByDay::with_days(files, new, apart);
+    let sources = sources.collect::<Result<Vec<BatchIter>>>()?;
+    let mut writer = DayPartitionedWriter::with_days(files, new_file, separate_days);
     for batch in merge::merge(&table, &request.projection, &request.projection, sources, BATCH_ROWS) {
         let batch = batch?;
         if has_gaps {
             let times = batch.column(0).as_primitive::<TimestampNanosecondType>().values();
-            out.write(&select(&batch, |row| days.binary_search(&Timestamp(times[row]).day()).is_ok()))?;
+            writer.write(&filter_rows(&batch, |row| days.binary_search(&Timestamp(times[row]).day()).is_ok()))?;
         } else {
-            out.write(&batch)?;
+            writer.write(&batch)?;
         }
     }
-    out.finish(outputs)
+    writer.finish(outputs)
 }

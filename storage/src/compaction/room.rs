@@ -1,65 +1,71 @@
-//! The room that merges may take on one disk, all its shards together: rows stand twice while they are merged.
+//! Disk space budget for compactions, shared by all shards on one disk. A compaction temporarily
+//! stores its rows twice.
 
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::Plan;
+use super::CompactionPlan;
 
-/// Shared by the shards of one disk. Merges that nobody asked for take half of what is free beyond a reserve; the other half is for
-/// writes and flushes.
+/// Limits the disk space used by the automatic compactions of all shards on one disk. They may use
+/// half of the free space above a reserve; the other half is left for writes and flushes.
 #[derive(Clone, Debug, Default)]
-pub struct MergeRoom {
+pub struct CompactionBudget {
     reserve_bytes: u64,
-    /// Bytes of the inputs of the merges that run.
-    running: Arc<Mutex<u64>>,
+    /// Total input bytes of the running compactions.
+    in_use: Arc<Mutex<u64>>,
 }
 
-/// One merge's share, given back when this is dropped.
-pub(crate) struct Taken<'a> {
-    room: &'a MergeRoom,
+/// The space reserved for one compaction. Released on drop.
+pub(crate) struct CompactionReservation<'a> {
+    budget: &'a CompactionBudget,
     bytes: u64,
 }
 
-impl MergeRoom {
-    /// For a disk of which so many bytes are to stay free.
-    pub fn new(reserve_bytes: u64) -> MergeRoom {
-        MergeRoom { reserve_bytes, running: Arc::default() }
+impl CompactionBudget {
+    /// Creates a budget for a disk on which `reserve_bytes` must stay free.
+    pub fn new(reserve_bytes: u64) -> CompactionBudget {
+        CompactionBudget { reserve_bytes, in_use: Arc::default() }
     }
 
-    /// Has a plan chosen for the bytes that are left, of a disk with so many free, and takes those of its inputs.
-    pub(crate) fn take(&self, free_bytes: u64, choose: impl FnOnce(u64) -> Option<Plan>) -> Option<(Plan, Taken<'_>)> {
-        let mut running = self.running.lock();
-        let plan = choose((free_bytes.saturating_sub(self.reserve_bytes) / 2).saturating_sub(*running))?;
+    /// Calls `pick` with the remaining budget, given `free_bytes` on the disk, and reserves the
+    /// input size of the plan that it returns.
+    pub(crate) fn reserve(
+        &self,
+        free_bytes: u64,
+        pick: impl FnOnce(u64) -> Option<CompactionPlan>,
+    ) -> Option<(CompactionPlan, CompactionReservation<'_>)> {
+        let mut in_use = self.in_use.lock();
+        let plan = pick((free_bytes.saturating_sub(self.reserve_bytes) / 2).saturating_sub(*in_use))?;
         let bytes = plan.inputs.iter().map(|file| file.bytes).sum();
-        *running += bytes;
-        Some((plan, Taken { room: self, bytes }))
+        *in_use += bytes;
+        Some((plan, CompactionReservation { budget: self, bytes }))
     }
 }
 
-impl Drop for Taken<'_> {
+impl Drop for CompactionReservation<'_> {
     fn drop(&mut self) {
-        *self.room.running.lock() -= self.bytes;
+        *self.budget.in_use.lock() -= self.bytes;
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::compaction::Step;
+    use crate::compaction::CompactionAction;
     use crate::manifest::{FileMeta, tests::file};
 
     #[test]
-    fn a_merge_gets_what_those_of_other_shards_leave() {
-        let room = MergeRoom::new(100);
-        let of_300 = |left: u64| {
+    fn budget_is_shared_with_running_compactions() {
+        let budget = CompactionBudget::new(100);
+        let pick_300_bytes = |available: u64| {
             let input = FileMeta { bytes: 300, ..file("a", 1, 0..=1) };
-            (left >= 300).then(|| Plan { table: input.table, inputs: vec![input], step: Step::Merge(1) })
+            (available >= 300).then(|| CompactionPlan { table: input.table, inputs: vec![input], action: CompactionAction::Merge(1) })
         };
-        assert!(room.take(699, of_300).is_none());
-        let first = room.take(700, of_300).unwrap();
-        assert!(room.take(1_299, of_300).is_none() && room.take(1_300, of_300).is_some());
+        assert!(budget.reserve(699, pick_300_bytes).is_none());
+        let first = budget.reserve(700, pick_300_bytes).unwrap();
+        assert!(budget.reserve(1_299, pick_300_bytes).is_none() && budget.reserve(1_300, pick_300_bytes).is_some());
         drop(first);
-        assert!(room.take(700, of_300).is_some());
+        assert!(budget.reserve(700, pick_300_bytes).is_some());
     }
 }

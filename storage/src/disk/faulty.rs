@@ -1,17 +1,21 @@
-//! A disk in memory that fails when it is told to and loses power when it is told to: for tests.
+//! An in-memory file system for tests, with fault injection and simulated power loss.
 //!
-//! It behaves like a disk on a bad day, not like a friendly file system:
+//! It models worst-case behavior:
 //!
-//! - Any I/O, counted from 1, can be made to fail, once or from then on ([`fail_once`](FaultyDisk::fail_once),
-//!   [`fail_from`](FaultyDisk::fail_from)); a test that tries every n until none fires has tried them all.
-//! - A failed sync leaves the file as Linux does: some blocks reached the disk, some did not, and all of them count as
-//!   clean, so that a second sync succeeds and saves nothing.
-//! - [`power_loss`](FaultyDisk::power_loss) gives the disk as it may be found after the power went: of the bytes stored
-//!   since the last sync a random subset of 512-byte blocks is there, of the creations, renames and removals since the last
-//!   `sync_dir` a random subset happened. The disk itself goes on, so that one run can be cut at many points.
+//! - Any I/O operation, counted from 1, can be made to fail once
+//!   ([`fail_once`](FaultInjectionFileSystem::fail_once)) or permanently
+//!   ([`fail_from`](FaultInjectionFileSystem::fail_from)). A test covers every failure point by
+//!   increasing `n` until no fault fires.
+//! - A failed sync behaves as on Linux: only some blocks reach the device, but all are marked
+//!   clean, so a second sync succeeds without writing anything.
+//! - [`power_loss`](FaultInjectionFileSystem::power_loss) returns a possible state after a power
+//!   failure. A random subset of the unsynced 512-byte blocks survives, as does a random subset of
+//!   the creations, renames and removals since the last `sync_dir`. The original is unaffected, so
+//!   one run can be crashed at many points.
 //!
-//! Everything random comes from the seed. What it does not do: folders are durable at once, a block of 512 bytes is
-//! never torn, and nothing rots by itself ([`flip_bit`](FaultyDisk::flip_bit) does that).
+//! All randomness derives from the seed. Limitations: directories are durable immediately, a
+//! 512-byte block is never torn, and bit rot occurs only through
+//! [`flip_bit`](FaultInjectionFileSystem::flip_bit).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind, Write};
@@ -22,289 +26,295 @@ use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use super::{BLOCK_BYTES, Disk, Folder, ReadAt, Segment, WriteFile};
+use super::{BLOCK_BYTES, Directory, FileSystem, ReadAt, Segment, WriteFile};
 
-/// What a power loss keeps or loses as a whole.
-const BLOCK: usize = 512;
+/// Sector size in bytes. A power loss keeps or loses each sector atomically.
+const SECTOR_BYTES: usize = 512;
 
-/// A disk in memory, for tests. Clones are the same disk.
+/// An in-memory file system for tests. Clones share their state.
 #[derive(Clone, Debug)]
-pub struct FaultyDisk {
-    state: Arc<Mutex<State>>,
+pub struct FaultInjectionFileSystem {
+    state: Arc<Mutex<FsState>>,
 }
 
 #[derive(Debug)]
-struct State {
-    random: SmallRng,
-    /// Files by name, as a running process sees them, and as they are after a power loss without luck.
+struct FsState {
+    rng: SmallRng,
+    /// Directory entries as a running process sees them. `durable_names` has those that survive
+    /// every power loss.
     names: BTreeMap<PathBuf, FileId>,
     durable_names: BTreeMap<PathBuf, FileId>,
-    /// What happened to names since the last `sync_dir` of their folder, in order.
-    name_changes: Vec<NameChange>,
-    files: BTreeMap<FileId, Content>,
+    /// Directory changes since the last `sync_dir` of their directory, in order.
+    unsynced_dir_changes: Vec<DirChange>,
+    files: BTreeMap<FileId, FileContent>,
     next_file: u64,
-    ios: u64,
+    io_count: u64,
     fault: Option<Fault>,
-    /// Bytes that all files together may have.
+    /// Maximum total size of all files in bytes.
     capacity: u64,
-    /// A folder in which no file can be made, and the error.
-    closed: Option<(PathBuf, ErrorKind)>,
+    /// A directory below which file creation fails, and the error to return.
+    create_fault: Option<(PathBuf, ErrorKind)>,
 }
 
 type FileId = u64;
 
 #[derive(Clone, Debug)]
-enum NameChange {
+enum DirChange {
     Create(PathBuf, FileId),
     Rename(PathBuf, PathBuf),
     Remove(PathBuf),
 }
 
 #[derive(Clone, Debug, Default)]
-struct Content {
-    now: Vec<u8>,
+struct FileContent {
+    current: Vec<u8>,
     durable: Vec<u8>,
-    /// Blocks that differ from `durable`, or may.
+    /// Blocks that may differ from `durable`.
     dirty: BTreeSet<usize>,
-    /// Whether these may still be in the memory of the process, as those of a segment.
-    is_held_back: bool,
+    /// Whether killing the process may lose dirty blocks. Set for segments, which guarantee nothing
+    /// before a sync.
+    may_lose_on_kill: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Fault {
-    at: u64,
+    io_number: u64,
     kind: ErrorKind,
     sticky: bool,
 }
 
-impl FaultyDisk {
-    /// An empty disk.
-    pub fn new(seed: u64) -> FaultyDisk {
-        FaultyDisk {
-            state: Arc::new(Mutex::new(State {
-                random: SmallRng::seed_from_u64(seed),
+impl FaultInjectionFileSystem {
+    /// Creates an empty file system.
+    pub fn new(seed: u64) -> FaultInjectionFileSystem {
+        FaultInjectionFileSystem {
+            state: Arc::new(Mutex::new(FsState {
+                rng: SmallRng::seed_from_u64(seed),
                 names: BTreeMap::new(),
                 durable_names: BTreeMap::new(),
-                name_changes: Vec::new(),
+                unsynced_dir_changes: Vec::new(),
                 files: BTreeMap::new(),
                 next_file: 0,
-                ios: 0,
+                io_count: 0,
                 fault: None,
                 capacity: u64::MAX,
-                closed: None,
+                create_fault: None,
             })),
         }
     }
 
-    /// How many I/Os there were: every read, store, sync, and change of a name.
-    pub fn ios(&self) -> u64 {
-        self.state.lock().ios
+    /// Returns the number of I/O operations so far: reads, writes, syncs and directory changes.
+    pub fn io_count(&self) -> u64 {
+        self.state.lock().io_count
     }
 
     /// Makes the `n`-th I/O from now (1 is the next one) fail.
     pub fn fail_once(&self, n: u64, kind: ErrorKind) {
         let mut state = self.state.lock();
-        state.fault = Some(Fault { at: state.ios + n, kind, sticky: false });
+        state.fault = Some(Fault { io_number: state.io_count + n, kind, sticky: false });
     }
 
-    /// Makes the `n`-th I/O from now (1 is the next one) and every one after it fail.
+    /// Makes the `n`-th I/O from now (1 is the next one) and all later ones fail.
     pub fn fail_from(&self, n: u64, kind: ErrorKind) {
         let mut state = self.state.lock();
-        state.fault = Some(Fault { at: state.ios + n, kind, sticky: true });
+        state.fault = Some(Fault { io_number: state.io_count + n, kind, sticky: true });
     }
 
-    /// Lets I/Os succeed again.
-    pub fn heal(&self) {
+    /// Clears all injected faults.
+    pub fn clear_faults(&self) {
         let mut state = self.state.lock();
-        (state.fault, state.closed) = (None, None);
+        (state.fault, state.create_fault) = (None, None);
     }
 
-    /// Lets no file be made below a folder, whatever is free: as without inodes, or without the right to.
-    pub fn refuse_new_files(&self, below: &Path, kind: ErrorKind) {
-        self.state.lock().closed = Some((below.to_owned(), kind));
+    /// Makes file creation below a directory fail regardless of free space, as if inodes or
+    /// permissions were missing.
+    pub fn fail_file_creation(&self, below: &Path, kind: ErrorKind) {
+        self.state.lock().create_fault = Some((below.to_owned(), kind));
     }
 
-    /// Bounds the bytes of all files together; what does not fit fails with `StorageFull`.
+    /// Limits the total size of all files. Writes beyond the limit fail with `StorageFull`.
     pub fn set_capacity(&self, bytes: u64) {
         self.state.lock().capacity = bytes;
     }
 
-    /// The disk as it may be found after the power went now. This one goes on as if nothing had happened.
-    pub fn power_loss(&self, seed: u64) -> FaultyDisk {
+    /// Returns a possible state of the file system after a power failure at this point. `self` is
+    /// unaffected.
+    pub fn power_loss(&self, seed: u64) -> FaultInjectionFileSystem {
         let state = self.state.lock();
-        let mut random = SmallRng::seed_from_u64(seed);
+        let mut rng = SmallRng::seed_from_u64(seed);
         let mut names = state.durable_names.clone();
-        // Sometimes all or none of the changes, mostly some.
-        let luck = [0.0, 0.5, 0.5, 1.0][random.random_range(0..4)];
-        for change in &state.name_changes {
-            if random.random_bool(luck) {
+        // Usually keep some of the changes; sometimes all or none.
+        let survival_rate = [0.0, 0.5, 0.5, 1.0][rng.random_range(0..4)];
+        for change in &state.unsynced_dir_changes {
+            if rng.random_bool(survival_rate) {
                 apply(&mut names, change);
             }
         }
         let mut files = BTreeMap::new();
         for &id in names.values() {
-            let luck = [0.0, 0.1, 0.5, 0.9, 1.0][random.random_range(0..5)];
-            files.insert(id, survivor(&state.files[&id], luck, &mut random));
+            let survival_rate = [0.0, 0.1, 0.5, 0.9, 1.0][rng.random_range(0..5)];
+            files.insert(id, content_after_power_loss(&state.files[&id], survival_rate, &mut rng));
         }
         let next_file = state.next_file;
-        FaultyDisk {
-            state: Arc::new(Mutex::new(State {
-                random,
+        FaultInjectionFileSystem {
+            state: Arc::new(Mutex::new(FsState {
+                rng,
                 durable_names: names.clone(),
                 names,
-                name_changes: Vec::new(),
+                unsynced_dir_changes: Vec::new(),
                 files,
                 next_file,
-                ios: 0,
+                io_count: 0,
                 fault: None,
                 capacity: state.capacity,
-                closed: None,
+                create_fault: None,
             })),
         }
     }
 
-    /// The disk as it is found after the process was killed: everything that was stored is there, but for some end of what
-    /// segments have not synced.
-    pub fn kill(&self) -> FaultyDisk {
+    /// Returns a possible state of the file system after the process is killed. All written data
+    /// survives, except for a random suffix of each segment's unsynced blocks.
+    pub fn kill(&self) -> FaultInjectionFileSystem {
         let state = self.state.lock();
-        let mut random = state.random.clone();
-        let mut random = SmallRng::seed_from_u64(random.random());
+        let mut rng = state.rng.clone();
+        let mut rng = SmallRng::seed_from_u64(rng.random());
         let mut files = state.files.clone();
-        files.values_mut().for_each(|content| lose_held_back(content, &mut random));
-        FaultyDisk {
-            state: Arc::new(Mutex::new(State {
-                random,
+        files.values_mut().for_each(|content| drop_unsynced_suffix(content, &mut rng));
+        FaultInjectionFileSystem {
+            state: Arc::new(Mutex::new(FsState {
+                rng,
                 names: state.names.clone(),
                 durable_names: state.durable_names.clone(),
-                name_changes: state.name_changes.clone(),
+                unsynced_dir_changes: state.unsynced_dir_changes.clone(),
                 files,
                 next_file: state.next_file,
-                ios: 0,
+                io_count: 0,
                 fault: None,
                 capacity: state.capacity,
-                closed: None,
+                create_fault: None,
             })),
         }
     }
 
-    /// Names and lengths of all files.
+    /// Returns the path and length of every file.
     pub fn files(&self) -> Vec<(PathBuf, u64)> {
         let state = self.state.lock();
-        state.names.iter().map(|(name, id)| (name.clone(), state.files[id].now.len() as u64)).collect()
+        state.names.iter().map(|(name, id)| (name.clone(), state.files[id].current.len() as u64)).collect()
     }
 
-    /// A file's bytes, without an I/O.
+    /// Returns a file's contents without counting an I/O.
     ///
     /// # Panics
-    /// If there is no such file.
+    /// If the file does not exist.
     pub fn bytes(&self, path: &Path) -> Vec<u8> {
         let state = self.state.lock();
-        state.files[&state.names[path]].now.clone()
+        state.files[&state.names[path]].current.clone()
     }
 
-    /// Replaces a file's bytes, durably and without an I/O: damage, or a file cut short.
+    /// Durably replaces a file's contents without counting an I/O, to simulate corruption or
+    /// truncation.
     ///
     /// # Panics
-    /// If there is no such file.
+    /// If the file does not exist.
     pub fn set_bytes(&self, path: &Path, bytes: Vec<u8>) {
         let mut state = self.state.lock();
         let id = state.names[path];
-        state.files.insert(id, Content { durable: bytes.clone(), now: bytes, ..Content::default() });
+        state.files.insert(id, FileContent { durable: bytes.clone(), current: bytes, ..FileContent::default() });
     }
 
-    /// Turns one bit of a file over, as rot does.
+    /// Flips one bit of a file to simulate bit rot.
     ///
     /// # Panics
-    /// If there is no such file or no such byte.
+    /// If the file does not exist or `byte` is out of range.
     pub fn flip_bit(&self, path: &Path, byte: u64, bit: u8) {
         let mut state = self.state.lock();
         let id = state.names[path];
-        let content = state.files.get_mut(&id).expect("a name has a file");
-        content.now[byte as usize] ^= 1 << bit;
+        let content = state.files.get_mut(&id).expect("every directory entry has a file");
+        content.current[byte as usize] ^= 1 << bit;
         if let Some(durable) = content.durable.get_mut(byte as usize) {
             *durable ^= 1 << bit;
         }
     }
 }
 
-/// What is left of a file: each block that was not synced is there with probability `luck`.
-fn survivor(content: &Content, luck: f64, random: &mut SmallRng) -> Content {
+/// Returns a file's contents after a power loss. Each unsynced block survives with probability
+/// `survival_rate`.
+fn content_after_power_loss(content: &FileContent, survival_rate: f64, rng: &mut SmallRng) -> FileContent {
     let mut bytes = content.durable.clone();
-    if content.now.len() > bytes.len() && random.random_bool(luck) {
-        bytes.resize(content.now.len(), 0);
+    if content.current.len() > bytes.len() && rng.random_bool(survival_rate) {
+        bytes.resize(content.current.len(), 0);
     }
     for &block in &content.dirty {
-        let start = block * BLOCK;
-        let end = (start + BLOCK).min(bytes.len()).min(content.now.len());
-        if start < end && random.random_bool(luck) {
-            bytes[start..end].copy_from_slice(&content.now[start..end]);
+        let start = block * SECTOR_BYTES;
+        let end = (start + SECTOR_BYTES).min(bytes.len()).min(content.current.len());
+        if start < end && rng.random_bool(survival_rate) {
+            bytes[start..end].copy_from_slice(&content.current[start..end]);
         }
     }
-    Content { durable: bytes.clone(), now: bytes, ..Content::default() }
+    FileContent { durable: bytes.clone(), current: bytes, ..FileContent::default() }
 }
 
-/// Takes back the unsynced blocks from one of them on, or none, where a process may have held them back.
-fn lose_held_back(content: &mut Content, random: &mut SmallRng) {
-    if std::mem::take(&mut content.is_held_back) {
+/// Reverts a random, possibly empty, suffix of a segment's unsynced blocks.
+fn drop_unsynced_suffix(content: &mut FileContent, rng: &mut SmallRng) {
+    if std::mem::take(&mut content.may_lose_on_kill) {
         let unsynced = content.dirty.len();
-        let lost = [0, random.random_range(0..=unsynced), unsynced][random.random_range(0..3)];
+        let lost = [0, rng.random_range(0..=unsynced), unsynced][rng.random_range(0..3)];
         for block in std::iter::from_fn(|| content.dirty.pop_last()).take(lost) {
-            let bytes = block * BLOCK..((block + 1) * BLOCK).min(content.durable.len());
-            content.now[bytes.clone()].copy_from_slice(&content.durable[bytes]);
+            let bytes = block * SECTOR_BYTES..((block + 1) * SECTOR_BYTES).min(content.durable.len());
+            content.current[bytes.clone()].copy_from_slice(&content.durable[bytes]);
         }
     }
 }
 
-fn apply(names: &mut BTreeMap<PathBuf, FileId>, change: &NameChange) {
+fn apply(names: &mut BTreeMap<PathBuf, FileId>, change: &DirChange) {
     match change {
-        NameChange::Create(path, id) => {
+        DirChange::Create(path, id) => {
             names.insert(path.clone(), *id);
         }
-        NameChange::Rename(from, to) => {
+        DirChange::Rename(from, to) => {
             if let Some(id) = names.remove(from) {
                 names.insert(to.clone(), id);
             }
         }
-        NameChange::Remove(path) => {
+        DirChange::Remove(path) => {
             names.remove(path);
         }
     }
 }
 
-impl NameChange {
+impl DirChange {
     fn touches(&self, dir: &Path) -> bool {
-        let inside = |path: &PathBuf| path.parent() == Some(dir);
+        let is_inside = |path: &PathBuf| path.parent() == Some(dir);
         match self {
-            NameChange::Create(path, _) | NameChange::Remove(path) => inside(path),
-            NameChange::Rename(from, to) => inside(from) || inside(to),
+            DirChange::Create(path, _) | DirChange::Remove(path) => is_inside(path),
+            DirChange::Rename(from, to) => is_inside(from) || is_inside(to),
         }
     }
 }
 
-impl State {
-    /// Counts one I/O and fails it if it is its turn.
-    fn io(&mut self) -> io::Result<()> {
-        self.ios += 1;
+impl FsState {
+    /// Counts one I/O operation and fails it if a fault is due.
+    fn count_io(&mut self) -> io::Result<()> {
+        self.io_count += 1;
         match self.fault {
-            Some(Fault { at, kind, sticky }) if self.ios == at || (sticky && self.ios > at) => {
-                Err(io::Error::new(kind, format!("injected at I/O {}", self.ios)))
+            Some(Fault { io_number: at, kind, sticky }) if self.io_count == at || (sticky && self.io_count > at) => {
+                Err(io::Error::new(kind, format!("injected fault at I/O {}", self.io_count)))
             }
             _ => Ok(()),
         }
     }
 
-    fn file(&self, path: &Path) -> io::Result<FileId> {
+    fn lookup(&self, path: &Path) -> io::Result<FileId> {
         self.names.get(path).copied().ok_or_else(|| not_found(path))
     }
 
-    fn change(&mut self, change: NameChange) {
+    fn change(&mut self, change: DirChange) {
         apply(&mut self.names, &change);
-        self.name_changes.push(change);
+        self.unsynced_dir_changes.push(change);
     }
 
     fn create(&mut self, path: &Path) -> io::Result<FileId> {
-        self.io()?;
-        if let Some((_, kind)) = self.closed.as_ref().filter(|(below, _)| path.starts_with(below)) {
+        self.count_io()?;
+        if let Some((_, kind)) = self.create_fault.as_ref().filter(|(below, _)| path.starts_with(below)) {
             return Err((*kind).into());
         }
         if self.names.contains_key(path) {
@@ -312,63 +322,64 @@ impl State {
         }
         let id = self.next_file;
         self.next_file += 1;
-        self.files.insert(id, Content::default());
-        self.change(NameChange::Create(path.to_owned(), id));
+        self.files.insert(id, FileContent::default());
+        self.change(DirChange::Create(path.to_owned(), id));
         Ok(id)
     }
 
-    fn free(&self) -> u64 {
-        let used: u64 = self.names.values().map(|id| self.files[id].now.len() as u64).sum();
+    fn free_bytes(&self) -> u64 {
+        let used: u64 = self.names.values().map(|id| self.files[id].current.len() as u64).sum();
         self.capacity.saturating_sub(used)
     }
 
     fn write(&mut self, id: FileId, offset: usize, bytes: &[u8]) -> io::Result<()> {
-        self.io()?;
+        self.count_io()?;
         let end = offset + bytes.len();
-        let grows = end.saturating_sub(self.files[&id].now.len()) as u64;
-        if grows > 0 && grows > self.free() {
+        let growth = end.saturating_sub(self.files[&id].current.len()) as u64;
+        if growth > 0 && growth > self.free_bytes() {
             return Err(ErrorKind::StorageFull.into());
         }
         let content = self.files.get_mut(&id).expect("an open file exists");
-        if content.now.len() < end {
-            content.now.resize(end, 0);
+        if content.current.len() < end {
+            content.current.resize(end, 0);
         }
-        content.now[offset..end].copy_from_slice(bytes);
-        content.dirty.extend(offset / BLOCK..end.div_ceil(BLOCK));
+        content.current[offset..end].copy_from_slice(bytes);
+        content.dirty.extend(offset / SECTOR_BYTES..end.div_ceil(SECTOR_BYTES));
         Ok(())
     }
 
     fn sync(&mut self, id: FileId, offset: usize, len: usize) -> io::Result<()> {
-        let failed = self.io().err();
-        let State { files, random, .. } = self;
+        let failed = self.count_io().err();
+        let FsState { files, rng, .. } = self;
         let content = files.get_mut(&id).expect("an open file exists");
-        let blocks: Vec<usize> = content.dirty.range(offset / BLOCK..(offset + len).div_ceil(BLOCK)).copied().collect();
-        if content.durable.len() < content.now.len() && failed.is_none() {
-            content.durable.resize(content.now.len(), 0);
+        let blocks: Vec<usize> = content.dirty.range(offset / SECTOR_BYTES..(offset + len).div_ceil(SECTOR_BYTES)).copied().collect();
+        if content.durable.len() < content.current.len() && failed.is_none() {
+            content.durable.resize(content.current.len(), 0);
         }
         for block in blocks {
             content.dirty.remove(&block);
-            let start = block * BLOCK;
-            let end = (start + BLOCK).min(content.now.len()).min(content.durable.len());
-            if start < end && (failed.is_none() || random.random_bool(0.5)) {
-                content.durable[start..end].copy_from_slice(&content.now[start..end]);
+            let start = block * SECTOR_BYTES;
+            let end = (start + SECTOR_BYTES).min(content.current.len()).min(content.durable.len());
+            if start < end && (failed.is_none() || rng.random_bool(0.5)) {
+                content.durable[start..end].copy_from_slice(&content.current[start..end]);
             }
         }
         failed.map_or(Ok(()), Err)
     }
 
-    /// Drops the page cache's clean pages: blocks of a failed sync turn back into what the device holds.
-    fn forget_clean(&mut self, id: FileId) {
-        let content = self.files.get_mut(&id).expect("a name has a file");
-        for block in (0..content.durable.len().div_ceil(BLOCK)).filter(|block| !content.dirty.contains(block)) {
-            let range = block * BLOCK..((block + 1) * BLOCK).min(content.durable.len());
-            content.now[range.clone()].copy_from_slice(&content.durable[range]);
+    /// Drops clean pages from the simulated page cache, so blocks lost by a failed sync revert to
+    /// the device's contents.
+    fn drop_clean_pages(&mut self, id: FileId) {
+        let content = self.files.get_mut(&id).expect("every directory entry has a file");
+        for block in (0..content.durable.len().div_ceil(SECTOR_BYTES)).filter(|block| !content.dirty.contains(block)) {
+            let range = block * SECTOR_BYTES..((block + 1) * SECTOR_BYTES).min(content.durable.len());
+            content.current[range.clone()].copy_from_slice(&content.durable[range]);
         }
     }
 
     fn read(&mut self, id: FileId, offset: u64, buf: &mut [u8]) -> io::Result<()> {
-        self.io()?;
-        let content = &self.files[&id].now;
+        self.count_io()?;
+        let content = &self.files[&id].current;
         let start = usize::try_from(offset).unwrap_or(usize::MAX);
         match start.checked_add(buf.len()).and_then(|end| content.get(start..end)) {
             Some(bytes) => {
@@ -380,17 +391,18 @@ impl State {
     }
 
     fn remove(&mut self, path: &Path) -> io::Result<()> {
-        self.io()?;
-        self.file(path)?;
-        self.change(NameChange::Remove(path.to_owned()));
+        self.count_io()?;
+        self.lookup(path)?;
+        self.change(DirChange::Remove(path.to_owned()));
         Ok(())
     }
 
     fn sync_dir(&mut self, dir: &Path) -> io::Result<()> {
-        self.io()?;
-        let (done, left): (Vec<_>, Vec<_>) = std::mem::take(&mut self.name_changes).into_iter().partition(|c| c.touches(dir));
-        self.name_changes = left;
-        for change in done {
+        self.count_io()?;
+        let (synced, remaining): (Vec<_>, Vec<_>) =
+            std::mem::take(&mut self.unsynced_dir_changes).into_iter().partition(|c| c.touches(dir));
+        self.unsynced_dir_changes = remaining;
+        for change in synced {
             apply(&mut self.durable_names, &change);
         }
         Ok(())
@@ -401,69 +413,69 @@ fn not_found(path: &Path) -> io::Error {
     io::Error::new(ErrorKind::NotFound, path.display().to_string())
 }
 
-impl Disk for FaultyDisk {
+impl FileSystem for FaultInjectionFileSystem {
     fn create_dir_all(&self, _path: &Path) -> io::Result<()> {
-        self.state.lock().io()
+        self.state.lock().count_io()
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
         let mut state = self.state.lock();
-        state.io()?;
-        // Files of the folder and the folders that files below it imply.
-        let mut found = BTreeSet::new();
+        state.count_io()?;
+        // Directories are implicit in the paths of the files below them.
+        let mut entries = BTreeSet::new();
         for name in state.names.keys() {
             if let Ok(rest) = name.strip_prefix(dir)
                 && let Some(first) = rest.iter().next()
             {
-                found.insert(dir.join(first));
+                entries.insert(dir.join(first));
             }
         }
-        Ok(found.into_iter().collect())
+        Ok(entries.into_iter().collect())
     }
 
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
         let mut state = self.state.lock();
-        state.io()?;
-        let id = state.file(path)?;
-        Ok(state.files[&id].now.clone())
+        state.count_io()?;
+        let id = state.lookup(path)?;
+        Ok(state.files[&id].current.clone())
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn ReadAt>> {
         let mut state = self.state.lock();
-        state.io()?;
-        let id = state.file(path)?;
-        Ok(Arc::new(FaultyFile { state: self.state.clone(), id, written: 0 }))
+        state.count_io()?;
+        let id = state.lookup(path)?;
+        Ok(Arc::new(FaultInjectionFile { state: self.state.clone(), id, written: 0 }))
     }
 
-    fn forget_cached(&self, path: &Path) -> io::Result<()> {
+    fn drop_page_cache(&self, path: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
-        state.io()?;
-        let id = state.file(path)?;
-        state.forget_clean(id);
+        state.count_io()?;
+        let id = state.lookup(path)?;
+        state.drop_clean_pages(id);
         Ok(())
     }
 
     fn create(&self, path: &Path) -> io::Result<Box<dyn WriteFile>> {
         let id = self.state.lock().create(path)?;
-        Ok(Box::new(FaultyFile { state: self.state.clone(), id, written: 0 }))
+        Ok(Box::new(FaultInjectionFile { state: self.state.clone(), id, written: 0 }))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
-        state.io()?;
-        state.file(from)?;
-        state.change(NameChange::Rename(from.to_owned(), to.to_owned()));
+        state.count_io()?;
+        state.lookup(from)?;
+        state.change(DirChange::Rename(from.to_owned(), to.to_owned()));
         Ok(())
     }
 
-    fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
+    fn hard_link(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
-        state.io()?;
-        let id = state.file(from)?;
+        state.count_io()?;
+        let id = state.lookup(from)?;
         if state.names.contains_key(to) {
             return Err(io::Error::new(ErrorKind::AlreadyExists, to.display().to_string()));
         }
-        state.change(NameChange::Create(to.to_owned(), id));
+        state.change(DirChange::Create(to.to_owned(), id));
         Ok(())
     }
 
@@ -472,90 +484,90 @@ impl Disk for FaultyDisk {
     }
 
     fn remove_dir(&self, _dir: &Path) -> io::Result<()> {
-        // A folder is there because a file is in it.
-        self.state.lock().io()?;
+        // A directory exists only while it contains a file.
+        self.state.lock().count_io()?;
         Err(ErrorKind::DirectoryNotEmpty.into())
     }
 
     fn remove_dir_all(&self, dir: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
-        let inside: Vec<PathBuf> = state.names.keys().filter(|name| name.starts_with(dir)).cloned().collect();
-        inside.iter().try_for_each(|path| state.remove(path))
+        let paths: Vec<PathBuf> = state.names.keys().filter(|name| name.starts_with(dir)).cloned().collect();
+        paths.iter().try_for_each(|path| state.remove(path))
     }
 
-    fn folder(&self, dir: &Path) -> io::Result<Box<dyn Folder>> {
-        Ok(Box::new(FaultyFolder { state: self.state.clone(), dir: dir.to_owned() }))
+    fn open_dir(&self, dir: &Path) -> io::Result<Box<dyn Directory>> {
+        Ok(Box::new(FaultInjectionDirectory { state: self.state.clone(), dir: dir.to_owned() }))
     }
 
     fn free_bytes(&self, _path: &Path) -> io::Result<u64> {
         let mut state = self.state.lock();
-        state.io()?;
-        Ok(state.free())
+        state.count_io()?;
+        Ok(state.free_bytes())
     }
 
-    fn segment(&self, path: &Path, len: u64) -> io::Result<Arc<dyn Segment>> {
+    fn open_segment(&self, path: &Path, len: u64) -> io::Result<Arc<dyn Segment>> {
         let mut state = self.state.lock();
-        let id = match state.file(path) {
+        let id = match state.lookup(path) {
             Ok(id) => {
-                state.io()?;
-                let found = state.files[&id].now.len() as u64;
-                if found != len {
-                    return Err(io::Error::new(ErrorKind::InvalidData, format!("it has {found} bytes instead of {len}")));
+                state.count_io()?;
+                let actual_len = state.files[&id].current.len() as u64;
+                if actual_len != len {
+                    return Err(io::Error::new(ErrorKind::InvalidData, format!("file has {actual_len} bytes, expected {len}")));
                 }
-                state.forget_clean(id);
+                state.drop_clean_pages(id);
                 id
             }
             Err(_) => {
                 let id = state.create(path)?;
-                let made = state
+                let created = state
                     .write(id, 0, &vec![0; len as usize])
                     .and_then(|()| state.sync(id, 0, len as usize))
                     .and_then(|()| state.sync_dir(path.parent().unwrap_or(Path::new("."))));
-                if let Err(e) = made {
-                    state.change(NameChange::Remove(path.to_owned()));
+                if let Err(e) = created {
+                    state.change(DirChange::Remove(path.to_owned()));
                     return Err(e);
                 }
                 id
             }
         };
-        Ok(Arc::new(FaultySegment { state: self.state.clone(), id, len }))
+        Ok(Arc::new(FaultInjectionSegment { state: self.state.clone(), id, len }))
     }
 
     fn nonce(&self) -> io::Result<u64> {
-        Ok(self.state.lock().random.random())
+        Ok(self.state.lock().rng.random())
     }
 }
 
 #[derive(Debug)]
-struct FaultyFolder {
-    state: Arc<Mutex<State>>,
+struct FaultInjectionDirectory {
+    state: Arc<Mutex<FsState>>,
     dir: PathBuf,
 }
 
-impl Folder for FaultyFolder {
+impl Directory for FaultInjectionDirectory {
     fn sync(&self) -> io::Result<()> {
         self.state.lock().sync_dir(&self.dir)
     }
 }
 
 #[derive(Debug)]
-struct FaultyFile {
-    state: Arc<Mutex<State>>,
+struct FaultInjectionFile {
+    state: Arc<Mutex<FsState>>,
     id: FileId,
     written: usize,
 }
 
-impl ReadAt for FaultyFile {
+impl ReadAt for FaultInjectionFile {
     fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
         self.state.lock().read(self.id, offset, buf)
     }
 
     fn len(&self) -> io::Result<u64> {
-        Ok(self.state.lock().files[&self.id].now.len() as u64)
+        Ok(self.state.lock().files[&self.id].current.len() as u64)
     }
 }
 
-impl Write for FaultyFile {
+impl Write for FaultInjectionFile {
     fn write(&mut self, buf: &[u8]) -> io::Result<usize> {
         self.state.lock().write(self.id, self.written, buf)?;
         self.written += buf.len();
@@ -567,23 +579,23 @@ impl Write for FaultyFile {
     }
 }
 
-impl WriteFile for FaultyFile {
+impl WriteFile for FaultInjectionFile {
     fn sync(&mut self) -> io::Result<()> {
         let mut state = self.state.lock();
-        let len = state.files[&self.id].now.len();
+        let len = state.files[&self.id].current.len();
         state.sync(self.id, 0, len)
     }
 }
 
 #[derive(Debug)]
-struct FaultySegment {
-    state: Arc<Mutex<State>>,
+struct FaultInjectionSegment {
+    state: Arc<Mutex<FsState>>,
     id: FileId,
     len: u64,
 }
 
-impl FaultySegment {
-    fn range(&self, offset: u64, len: usize) -> io::Result<usize> {
+impl FaultInjectionSegment {
+    fn checked_offset(&self, offset: u64, len: usize) -> io::Result<usize> {
         match offset.checked_add(len as u64) {
             Some(end) if end <= self.len => Ok(offset as usize),
             _ => Err(ErrorKind::InvalidInput.into()),
@@ -591,32 +603,32 @@ impl FaultySegment {
     }
 }
 
-impl Segment for FaultySegment {
+impl Segment for FaultInjectionSegment {
     fn len(&self) -> u64 {
         self.len
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        let offset = self.range(offset, bytes.len())?;
+        let offset = self.checked_offset(offset, bytes.len())?;
         if bytes.is_empty() {
             return Ok(());
         }
-        // With the zeros that may follow it.
+        // Zero the rest of the last block, as the `Segment` contract allows.
         let mut blocks = bytes.to_vec();
         blocks.resize((offset + bytes.len()).next_multiple_of(BLOCK_BYTES).min(self.len as usize) - offset, 0);
         let mut state = self.state.lock();
         state.write(self.id, offset, &blocks)?;
-        state.files.get_mut(&self.id).expect("an open file exists").is_held_back = true;
+        state.files.get_mut(&self.id).expect("an open file exists").may_lose_on_kill = true;
         Ok(())
     }
 
     fn sync(&self, offset: u64, len: u64) -> io::Result<()> {
-        let offset = self.range(offset, len as usize)?;
+        let offset = self.checked_offset(offset, len as usize)?;
         self.state.lock().sync(self.id, offset, len as usize)
     }
 
     fn read(&self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
-        self.range(offset, buf.len())?;
+        self.checked_offset(offset, buf.len())?;
         self.state.lock().read(self.id, offset, buf)
     }
 }
@@ -626,17 +638,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn synced_bytes_under_a_synced_name_survive_every_power_loss() {
+    fn synced_file_in_synced_directory_survives_power_loss() {
         for seed in 0..200 {
-            let disk = FaultyDisk::new(seed);
+            let fs = FaultInjectionFileSystem::new(seed);
             let (tmp, path) = (Path::new("dir/file.tmp"), Path::new("dir/file"));
-            let mut file = disk.create(tmp).unwrap();
+            let mut file = fs.create(tmp).unwrap();
             file.write_all(&[7; 3000]).unwrap();
             file.sync().unwrap();
-            disk.rename(tmp, path).unwrap();
-            disk.sync_dir(Path::new("dir")).unwrap();
+            fs.rename(tmp, path).unwrap();
+            fs.sync_dir(Path::new("dir")).unwrap();
             file.write_all(&[8; 3000]).unwrap();
-            let after = disk.power_loss(seed);
+            let after = fs.power_loss(seed);
             assert_eq!(after.bytes(path)[..3000], [7; 3000], "seed {seed}");
         }
     }
@@ -645,11 +657,11 @@ mod tests {
     fn unsynced_blocks_and_names_are_sometimes_kept_and_sometimes_lost() {
         let (mut kept, mut lost, mut named, mut unnamed) = (0, 0, 0, 0);
         for seed in 0..200 {
-            let disk = FaultyDisk::new(seed);
-            let segment = disk.segment(Path::new("dir/segment"), 8192).unwrap();
+            let fs = FaultInjectionFileSystem::new(seed);
+            let segment = fs.open_segment(Path::new("dir/segment"), 8192).unwrap();
             segment.write_at(0, &[9; 8192]).unwrap();
-            disk.create(Path::new("dir/new")).unwrap();
-            let after = disk.power_loss(seed);
+            fs.create(Path::new("dir/new")).unwrap();
+            let after = fs.power_loss(seed);
             let bytes = after.bytes(Path::new("dir/segment"));
             kept += bytes.iter().filter(|&&b| b == 9).count();
             lost += bytes.iter().filter(|&&b| b == 0).count();
@@ -662,36 +674,39 @@ mod tests {
     }
 
     #[test]
-    fn a_kill_takes_all_some_or_nothing_of_what_a_segment_has_not_synced() {
-        let left = |seed| {
-            let disk = FaultyDisk::new(seed);
-            let segment = disk.segment(Path::new("segment"), 1_024).unwrap();
+    fn kill_loses_a_suffix_of_unsynced_segment_data() {
+        let surviving_bytes = |seed| {
+            let fs = FaultInjectionFileSystem::new(seed);
+            let segment = fs.open_segment(Path::new("segment"), 1_024).unwrap();
             segment.write_at(0, &[9; 100]).unwrap();
             segment.sync(0, 100).unwrap();
             segment.write_at(100, &[9; 900]).unwrap();
-            disk.kill().bytes(Path::new("segment")).iter().take_while(|byte| **byte == 9).count()
+            fs.kill().bytes(Path::new("segment")).iter().take_while(|byte| **byte == 9).count()
         };
-        assert_eq!((0..100).map(left).collect::<BTreeSet<_>>(), BTreeSet::from([100, 512, 1_000]));
+        assert_eq!((0..100).map(surviving_bytes).collect::<BTreeSet<_>>(), BTreeSet::from([100, 512, 1_000]));
     }
 
     #[test]
-    fn a_sync_after_a_failed_sync_succeeds_and_saves_nothing() {
-        let disk = FaultyDisk::new(3);
-        let segment = disk.segment(Path::new("segment"), 64 * 1024).unwrap();
+    fn sync_after_failed_sync_succeeds_but_persists_nothing() {
+        let fs = FaultInjectionFileSystem::new(3);
+        let segment = fs.open_segment(Path::new("segment"), 64 * 1024).unwrap();
         segment.write_at(0, &[9; 64 * 1024]).unwrap();
-        disk.fail_once(1, ErrorKind::Other);
+        fs.fail_once(1, ErrorKind::Other);
         assert!(segment.sync(0, 64 * 1024).is_err());
         segment.sync(0, 64 * 1024).unwrap();
         for seed in 0..20 {
-            assert!(disk.power_loss(seed).bytes(Path::new("segment")).contains(&0), "seed {seed}: the failed sync lost blocks for good");
+            assert!(
+                fs.power_loss(seed).bytes(Path::new("segment")).contains(&0),
+                "seed {seed}: blocks lost by the failed sync must stay lost"
+            );
         }
     }
 
     #[test]
-    fn a_full_disk_refuses_and_leaves_no_segment_behind() {
-        let disk = FaultyDisk::new(0);
-        disk.set_capacity(10_000);
-        assert_eq!(disk.segment(Path::new("dir/segment"), 16_384).unwrap_err().kind(), ErrorKind::StorageFull);
-        assert_eq!(disk.list(Path::new("dir")).unwrap(), Vec::<PathBuf>::new());
+    fn full_disk_fails_segment_creation_and_leaves_no_file() {
+        let fs = FaultInjectionFileSystem::new(0);
+        fs.set_capacity(10_000);
+        assert_eq!(fs.open_segment(Path::new("dir/segment"), 16_384).unwrap_err().kind(), ErrorKind::StorageFull);
+        assert_eq!(fs.list(Path::new("dir")).unwrap(), Vec::<PathBuf>::new());
     }
 }

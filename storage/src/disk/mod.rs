@@ -1,6 +1,7 @@
-//! The one seam to the file system: [`RealDisk`] here, [`FaultyDisk`] in tests.
+//! File system abstraction: [`LocalFileSystem`] in production, [`FaultInjectionFileSystem`] in
+//! tests.
 //!
-//! Nothing else in this crate opens, writes, syncs, renames or removes a file.
+//! No other module of this crate opens, writes, syncs, renames or removes files directly.
 
 mod blocks;
 mod faulty;
@@ -13,94 +14,103 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-pub use faulty::FaultyDisk;
-pub use real::{DirLock, RealDisk};
-pub use watched::WatchedDisk;
+pub use faulty::FaultInjectionFileSystem;
+pub use real::{DirLock, LocalFileSystem};
+pub use watched::MonitoredFileSystem;
 
-/// Bytes of the unit in which a [`Segment`] is written and read.
+/// Block size of a [`Segment`] in bytes.
 pub const BLOCK_BYTES: usize = 4096;
-/// Bytes of a segment that wait in memory for a sync; whoever stores more writes them first.
+/// Unsynced bytes of a segment above which a write may block on the disk.
 pub(crate) const MAX_WAITING_BYTES: usize = 16 << 20;
 
-/// A file system, or something that behaves like one on a bad day.
-pub trait Disk: Debug + Send + Sync {
-    /// Makes a folder and its parents.
+/// The file system operations used by the storage engine.
+pub trait FileSystem: Debug + Send + Sync {
+    /// Creates a directory and its parents.
     fn create_dir_all(&self, path: &Path) -> io::Result<()>;
-    /// Names in a folder, sorted; an absent folder has none.
+    /// Returns the sorted paths in a directory, or none if the directory does not exist.
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>>;
-    /// A file's bytes.
+    /// Reads an entire file.
     fn read(&self, path: &Path) -> io::Result<Vec<u8>>;
-    /// Opens a file for reading at any offset.
+    /// Opens a file for positional reads.
     fn open(&self, path: &Path) -> io::Result<Arc<dyn ReadAt>>;
-    /// Lets the page cache forget what it takes for written of a file: that is read from the device next. The file stays as it is.
-    fn forget_cached(&self, path: &Path) -> io::Result<()>;
-    /// Creates a file (it must not exist) for writing from front to back.
+    /// Evicts a file's clean pages from the page cache, so that the next read goes to the device.
+    /// The file is not modified.
+    fn drop_page_cache(&self, path: &Path) -> io::Result<()>;
+    /// Creates a file for sequential writing. Fails if the file exists.
     fn create(&self, path: &Path) -> io::Result<Box<dyn WriteFile>>;
-    /// Renames within one file system; durable after [`sync_dir`](Disk::sync_dir).
+    /// Renames a file within one file system. The rename is durable after
+    /// [`sync_dir`](FileSystem::sync_dir).
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
-    /// Gives a file a second name in the same file system (the name must be free); durable after
-    /// [`sync_dir`](Disk::sync_dir) of its folder. The bytes stay until both names are removed.
-    fn link(&self, from: &Path, to: &Path) -> io::Result<()>;
+    /// Creates a hard link; `to` must not exist. The link is durable after
+    /// [`sync_dir`](FileSystem::sync_dir) of its directory.
+    fn hard_link(&self, from: &Path, to: &Path) -> io::Result<()>;
     /// Removes a file.
     fn remove(&self, path: &Path) -> io::Result<()>;
-    /// Removes a folder that has nothing in it; any other is refused.
+    /// Removes an empty directory. Fails if it is not empty.
     fn remove_dir(&self, dir: &Path) -> io::Result<()>;
-    /// Removes a folder and all that is in it; an absent one is fine. Not in one step: a crash may leave a part.
+    /// Removes a directory recursively; a missing directory is not an error. Not atomic: a crash
+    /// may leave some of the contents.
     fn remove_dir_all(&self, dir: &Path) -> io::Result<()>;
-    /// Opens a folder, for who syncs it again and again and must not fail for lack of a file handle.
-    fn folder(&self, dir: &Path) -> io::Result<Box<dyn Folder>>;
-    /// Makes creations, renames and removals in a folder durable.
+    /// Opens a directory handle, for callers that sync it repeatedly and must not fail when the
+    /// process runs out of file descriptors.
+    fn open_dir(&self, dir: &Path) -> io::Result<Box<dyn Directory>>;
+    /// Makes creations, renames and removals in a directory durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        self.folder(dir)?.sync()
+        self.open_dir(dir)?.sync()
     }
-    /// Bytes that can still be written.
+    /// Returns the free space in bytes.
     fn free_bytes(&self, path: &Path) -> io::Result<u64>;
-    /// Creates a log segment of `len` bytes, written with zeros and synced (itself and its name), or opens one that
-    /// exists and has that length. What is then read from it is what the device holds, not what the page cache hoped.
-    fn segment(&self, path: &Path, len: u64) -> io::Result<Arc<dyn Segment>>;
-    /// A number that was never given before: from the system's randomness, or from a test's seed.
+    /// Opens a WAL segment of exactly `len` bytes, or creates it zero-filled and syncs the file and
+    /// its directory. Subsequent reads return the device's contents, never stale pages left by a
+    /// failed sync.
+    fn open_segment(&self, path: &Path, len: u64) -> io::Result<Arc<dyn Segment>>;
+    /// Returns a random number for use as a unique id, from the OS or from a test's seed.
     fn nonce(&self) -> io::Result<u64>;
 }
 
-/// A file that is read at offsets.
+/// A file opened for positional reads.
 pub trait ReadAt: Debug + Send + Sync {
-    /// Fills `buf` from `offset` or fails.
+    /// Reads exactly `buf.len()` bytes at `offset`.
     fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()>;
-    /// Its length.
+    /// Returns the file length in bytes.
     fn len(&self) -> io::Result<u64>;
-    /// Whether it has no bytes.
+    /// Returns whether the file is empty.
     fn is_empty(&self) -> io::Result<bool> {
         Ok(self.len()? == 0)
     }
 }
 
-/// An open folder.
-pub trait Folder: Debug + Send + Sync {
-    /// Makes creations, renames and removals in it durable.
+/// An open directory.
+pub trait Directory: Debug + Send + Sync {
+    /// Makes creations, renames and removals in the directory durable.
     fn sync(&self) -> io::Result<()>;
 }
 
-/// A new file that is written from front to back.
+/// A new file opened for sequential writing.
 pub trait WriteFile: io::Write + Send + Debug {
-    /// Makes what was written durable.
+    /// Makes all written data durable.
     fn sync(&mut self) -> io::Result<()>;
 }
 
-/// One file of the log; never a hole.
+/// A fixed-size, fully allocated WAL file.
 pub trait Segment: Debug + Send + Sync {
-    /// Its length in bytes; fixed.
+    /// Returns the length in bytes, which never changes.
     fn len(&self) -> u64;
-    /// Whether it has no bytes.
+    /// Returns whether the length is zero.
     fn is_empty(&self) -> bool {
         self.len() == 0
     }
-    /// Stores bytes, for one caller at a time. Visible to `read` at once, durable after `sync`; until then they may end with the process.
-    /// What lies behind them, up to the end of their block, may become zeros.
+    /// Writes `bytes` at `offset`. Only one thread may write at a time.
     ///
-    /// It waits for the disk only where it does not go on from the last store, an empty one too, or where very much is not synced.
+    /// The data is visible to `read` immediately, but is durable only after `sync`. The rest of the
+    /// last block written may be zeroed.
+    ///
+    /// May block on the disk if the write does not continue the previous one (which may be empty),
+    /// or if a large amount of data is unsynced.
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
-    /// Makes `offset..offset+len` durable. An error is final: what is on disk is unknown.
+    /// Makes `offset..offset+len` durable. An error is fatal: the contents on disk are then
+    /// unknown.
     fn sync(&self, offset: u64, len: u64) -> io::Result<()>;
-    /// Reads bytes; a bad sector is an error.
+    /// Reads `buf.len()` bytes at `offset`. A bad sector is reported as an error.
     fn read(&self, offset: u64, buf: &mut [u8]) -> io::Result<()>;
 }

@@ -1,4 +1,4 @@
-//! The disk of this machine, and the lock that keeps other processes out of a data directory.
+//! The local file system, and the lock that gives one process exclusive use of a data directory.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Write};
@@ -11,14 +11,14 @@ use rand::rngs::OsRng;
 use rustix::fs::Advice;
 
 use super::log_file::LogFile;
-use super::{Disk, Folder, ReadAt, Segment, WriteFile};
+use super::{Directory, FileSystem, ReadAt, Segment, WriteFile};
 use crate::{Error, Result};
 
-/// The file system of this machine.
+/// The local file system.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct RealDisk;
+pub struct LocalFileSystem;
 
-impl Disk for RealDisk {
+impl FileSystem for LocalFileSystem {
     fn create_dir_all(&self, path: &Path) -> io::Result<()> {
         fs::create_dir_all(path)
     }
@@ -39,22 +39,22 @@ impl Disk for RealDisk {
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn ReadAt>> {
-        Ok(Arc::new(RealFile(File::open(path)?)))
+        Ok(Arc::new(LocalFile(File::open(path)?)))
     }
 
-    fn forget_cached(&self, path: &Path) -> io::Result<()> {
+    fn drop_page_cache(&self, path: &Path) -> io::Result<()> {
         Ok(rustix::fs::fadvise(File::open(path)?, 0, None, Advice::DontNeed)?)
     }
 
     fn create(&self, path: &Path) -> io::Result<Box<dyn WriteFile>> {
-        Ok(Box::new(RealFile(OpenOptions::new().write(true).create_new(true).open(path)?)))
+        Ok(Box::new(LocalFile(OpenOptions::new().write(true).create_new(true).open(path)?)))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         fs::rename(from, to)
     }
 
-    fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
+    fn hard_link(&self, from: &Path, to: &Path) -> io::Result<()> {
         fs::hard_link(from, to)
     }
 
@@ -69,23 +69,23 @@ impl Disk for RealDisk {
     fn remove_dir_all(&self, dir: &Path) -> io::Result<()> {
         match fs::remove_dir_all(dir) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
-            done => done,
+            result => result,
         }
     }
 
-    fn folder(&self, dir: &Path) -> io::Result<Box<dyn Folder>> {
-        Ok(Box::new(RealFile(File::open(dir)?)))
+    fn open_dir(&self, dir: &Path) -> io::Result<Box<dyn Directory>> {
+        Ok(Box::new(LocalFile(File::open(dir)?)))
     }
 
     fn free_bytes(&self, path: &Path) -> io::Result<u64> {
-        let system = rustix::fs::statvfs(path)?;
-        Ok(system.f_bavail.saturating_mul(system.f_frsize))
+        let stats = rustix::fs::statvfs(path)?;
+        Ok(stats.f_bavail.saturating_mul(stats.f_frsize))
     }
 
-    fn segment(&self, path: &Path, len: u64) -> io::Result<Arc<dyn Segment>> {
+    fn open_segment(&self, path: &Path, len: u64) -> io::Result<Arc<dyn Segment>> {
         let file = match OpenOptions::new().read(true).write(true).open(path) {
-            Ok(file) => LogFile::new(reopened(file, len)?, len)?,
-            Err(e) if e.kind() == io::ErrorKind::NotFound => created(self, path, len)?,
+            Ok(file) => LogFile::new(prepare_existing_segment(file, len)?, len)?,
+            Err(e) if e.kind() == io::ErrorKind::NotFound => create_segment(self, path, len)?,
             Err(e) => return Err(e),
         };
         Ok(Arc::new(file))
@@ -96,29 +96,29 @@ impl Disk for RealDisk {
     }
 }
 
-/// An existing segment, without what the page cache believes of it: after a failed sync the cache holds bytes that are
-/// not on the disk and calls them clean.
-fn reopened(file: File, len: u64) -> io::Result<File> {
-    let found = file.metadata()?.len();
-    if found != len {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, format!("it has {found} bytes instead of {len}")));
+/// Checks the length of an existing segment and drops it from the page cache. After a failed sync,
+/// the cache can hold pages that are marked clean but never reached the disk.
+fn prepare_existing_segment(file: File, len: u64) -> io::Result<File> {
+    let actual_len = file.metadata()?.len();
+    if actual_len != len {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, format!("file has {actual_len} bytes, expected {len}")));
     }
     rustix::fs::fadvise(&file, 0, None, Advice::DontNeed)?;
     Ok(file)
 }
 
-/// A new segment whose every byte was written and synced; on any error there is no file.
-fn created(disk: &RealDisk, path: &Path, len: u64) -> io::Result<LogFile> {
+/// Creates a zero-filled, synced segment. Removes the file on error.
+fn create_segment(disk: &LocalFileSystem, path: &Path, len: u64) -> io::Result<LogFile> {
     let file = OpenOptions::new().read(true).write(true).create_new(true).open(path)?;
     let written = LogFile::zeroed(file, len).and_then(|file| disk.sync_dir(path.parent().unwrap_or(Path::new("."))).map(|()| file));
-    // The first error is the one to tell; a leftover is removed by the next open of the log.
+    // Report the original error. If the removal fails too, the next WAL open removes the file.
     written.inspect_err(|_| drop(fs::remove_file(path)))
 }
 
 #[derive(Debug)]
-struct RealFile(File);
+struct LocalFile(File);
 
-impl ReadAt for RealFile {
+impl ReadAt for LocalFile {
     fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
         self.0.read_exact_at(buf, offset)
     }
@@ -128,7 +128,7 @@ impl ReadAt for RealFile {
     }
 }
 
-impl Write for RealFile {
+impl Write for LocalFile {
     fn write(&mut self, buf: &[u8]) -> io::Result<usize> {
         self.0.write(buf)
     }
@@ -138,61 +138,67 @@ impl Write for RealFile {
     }
 }
 
-impl Folder for RealFile {
+impl Directory for LocalFile {
     fn sync(&self) -> io::Result<()> {
         self.0.sync_all()
     }
 }
 
-impl WriteFile for RealFile {
+impl WriteFile for LocalFile {
     fn sync(&mut self) -> io::Result<()> {
         self.0.sync_all()
     }
 }
 
-/// A data directory of one's own: no second process gets it while this value lives.
+/// An exclusive lock on a data directory, held until this value is dropped.
 #[derive(Debug)]
 pub struct DirLock {
     _file: File,
-    /// The directory itself, where it can be locked: people remove a file of that name.
+    /// A lock on the directory itself, where supported, in case an operator deletes the `LOCK`
+    /// file.
     _dir: Option<File>,
 }
 
 impl DirLock {
-    /// Takes the directory (made if absent), or says that another process has it.
-    pub fn take(dir: &Path) -> Result<DirLock> {
+    /// Locks the directory, creating it if needed.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::InUse`] if another process holds the lock.
+    pub fn acquire(dir: &Path) -> Result<DirLock> {
         fs::create_dir_all(dir).map_err(|e| Error::io("create", dir, e))?;
         let path = dir.join("LOCK");
-        let itself = DirLock::lock_itself(dir)?;
-        // The lock belongs to the open file: the system releases it when the process ends, in whichever way.
+        let dir_handle = DirLock::lock_directory(dir)?;
+        // The lock is tied to the open file, so the OS releases it however the process exits.
         let file = OpenOptions::new().create(true).truncate(false).write(true).open(&path).map_err(|e| Error::io("open", &path, e))?;
-        DirLock::lock(dir, file, itself)
+        DirLock::lock(dir, file, dir_handle)
     }
 
-    /// Takes the directory for whoever only reads it, also where nothing can be written; `None` where no process ever took it.
-    pub fn take_to_read(dir: &Path) -> Result<Option<DirLock>> {
+    /// Locks the directory without writing to it, which also works on read-only file systems.
+    /// Returns `None` if the directory has no `LOCK` file.
+    pub fn acquire_read_only(dir: &Path) -> Result<Option<DirLock>> {
         let path = dir.join("LOCK");
-        let itself = DirLock::lock_itself(dir)?;
+        let dir_handle = DirLock::lock_directory(dir)?;
         match File::open(&path) {
-            Ok(file) => DirLock::lock(dir, file, itself).map(Some),
+            Ok(file) => DirLock::lock(dir, file, dir_handle).map(Some),
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(e) => Err(Error::io("open", path, e)),
         }
     }
 
-    /// Some file systems lock files only.
-    fn lock_itself(dir: &Path) -> Result<Option<File>> {
-        let Ok(itself) = File::open(dir) else { return Ok(None) };
-        match itself.try_lock() {
-            Ok(()) => Ok(Some(itself)),
+    /// Locks the directory itself. Returns `None` on file systems that can only lock files.
+    fn lock_directory(dir: &Path) -> Result<Option<File>> {
+        let Ok(dir_handle) = File::open(dir) else { return Ok(None) };
+        match dir_handle.try_lock() {
+            Ok(()) => Ok(Some(dir_handle)),
             Err(TryLockError::WouldBlock) => Err(Error::InUse { path: dir.to_owned() }),
             Err(TryLockError::Error(_)) => Ok(None),
         }
     }
 
-    fn lock(dir: &Path, file: File, itself: Option<File>) -> Result<DirLock> {
+    fn lock(dir: &Path, file: File, dir_handle: Option<File>) -> Result<DirLock> {
         match file.try_lock() {
-            Ok(()) => Ok(DirLock { _file: file, _dir: itself }),
+            Ok(()) => Ok(DirLock { _file: file, _dir: dir_handle }),
             Err(TryLockError::WouldBlock) => Err(Error::InUse { path: dir.to_owned() }),
             Err(TryLockError::Error(e)) => Err(Error::io("lock", dir.join("LOCK"), e)),
         }
@@ -204,33 +210,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_second_lock_on_a_data_directory_is_refused_until_the_first_is_dropped() {
+    fn second_lock_fails_until_first_is_dropped() {
         let dir = tempfile::tempdir().unwrap();
-        let first = DirLock::take(dir.path()).unwrap();
-        assert!(matches!(DirLock::take(dir.path()), Err(Error::InUse { .. })));
+        let first = DirLock::acquire(dir.path()).unwrap();
+        assert!(matches!(DirLock::acquire(dir.path()), Err(Error::InUse { .. })));
         fs::remove_file(dir.path().join("LOCK")).unwrap();
-        assert!(matches!(DirLock::take(dir.path()), Err(Error::InUse { .. })), "the file is not what counts");
+        assert!(matches!(DirLock::acquire(dir.path()), Err(Error::InUse { .. })), "the lock must survive removal of the LOCK file");
         drop(first);
-        DirLock::take(dir.path()).unwrap();
+        DirLock::acquire(dir.path()).unwrap();
     }
 
     #[test]
-    fn who_only_reads_a_data_directory_writes_nothing_and_keeps_others_out() {
+    fn read_only_lock_writes_nothing_and_is_exclusive() {
         let dir = tempfile::tempdir().unwrap();
-        assert!(DirLock::take_to_read(dir.path()).unwrap().is_none());
+        assert!(DirLock::acquire_read_only(dir.path()).unwrap().is_none());
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
-        let serving = DirLock::take(dir.path()).unwrap();
-        assert!(matches!(DirLock::take_to_read(dir.path()), Err(Error::InUse { .. })));
+        let serving = DirLock::acquire(dir.path()).unwrap();
+        assert!(matches!(DirLock::acquire_read_only(dir.path()), Err(Error::InUse { .. })));
         drop(serving);
-        let _reading = DirLock::take_to_read(dir.path()).unwrap().unwrap();
-        assert!(matches!(DirLock::take(dir.path()), Err(Error::InUse { .. })));
+        let _reading = DirLock::acquire_read_only(dir.path()).unwrap().unwrap();
+        assert!(matches!(DirLock::acquire(dir.path()), Err(Error::InUse { .. })));
     }
 
     #[test]
-    fn a_segment_is_zeros_then_what_was_stored_and_survives_being_reopened() {
+    fn segment_is_zero_filled_and_keeps_writes_across_reopen() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("segment");
-        let segment = RealDisk.segment(&path, 64 * 1024).unwrap();
+        let segment = LocalFileSystem.open_segment(&path, 64 * 1024).unwrap();
         assert_eq!(fs::read(&path).unwrap(), vec![0; 64 * 1024]);
         segment.write_at(5000, b"stored into its blocks").unwrap();
         let mut read = [0; 22];
@@ -238,16 +244,16 @@ mod tests {
         assert_eq!(&read, b"stored into its blocks");
         segment.sync(5000, 22).unwrap();
         drop(segment);
-        let again = RealDisk.segment(&path, 64 * 1024).unwrap();
-        again.read(5000, &mut read).unwrap();
+        let reopened = LocalFileSystem.open_segment(&path, 64 * 1024).unwrap();
+        reopened.read(5000, &mut read).unwrap();
         assert_eq!(&read, b"stored into its blocks");
-        assert!(RealDisk.segment(&path, 32 * 1024).is_err(), "another length than the file's is refused");
+        assert!(LocalFileSystem.open_segment(&path, 32 * 1024).is_err(), "a length mismatch must be rejected");
     }
 
     #[test]
-    fn nothing_is_stored_synced_or_read_outside_a_segment() {
+    fn out_of_bounds_segment_access_fails() {
         let dir = tempfile::tempdir().unwrap();
-        let segment = RealDisk.segment(&dir.path().join("segment"), 8192).unwrap();
+        let segment = LocalFileSystem.open_segment(&dir.path().join("segment"), 8192).unwrap();
         assert!(segment.write_at(8190, b"four").is_err());
         assert!(segment.write_at(u64::MAX, b"four").is_err());
         assert!(segment.sync(8192, 1).is_err());

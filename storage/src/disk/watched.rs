@@ -1,7 +1,9 @@
-//! A disk that tells for how long it has owed an answer: one that hangs gives no error.
+//! A file system wrapper that detects stalled I/O. A hung disk returns no error, so the age of the
+//! oldest in-flight call is tracked instead.
 //!
-//! It keeps no time of its own. Whoever watches it counts the ticks, so a process that was paused has not waited meanwhile. What is
-//! watched is what a log or a file needs to be written: making it, writing to it, syncing and renaming it.
+//! Age is measured in ticks supplied by the caller, not by a clock, so a process pause does not
+//! count as a stall. Only the calls on the write path of a WAL or data file are monitored: create,
+//! write, sync and rename.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -10,64 +12,64 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::{Disk, Folder, ReadAt, Segment, WriteFile};
+use super::{Directory, FileSystem, ReadAt, Segment, WriteFile};
 
-/// Another disk, that is watched.
+/// Wraps a file system and tracks its in-flight calls.
 #[derive(Debug)]
-pub struct WatchedDisk(Watched<Arc<dyn Disk>>);
+pub struct MonitoredFileSystem(MonitoredHandle<Arc<dyn FileSystem>>);
 
-/// Something of a disk, and where calls of it are noted.
+/// A file system, file or directory together with the tracker for its calls.
 #[derive(Debug)]
-struct Watched<T> {
+struct MonitoredHandle<T> {
     inner: T,
-    calls: Arc<Calls>,
+    calls: Arc<CallTracker>,
 }
 
 #[derive(Debug, Default)]
-struct Calls(Mutex<UnderWay>);
+struct CallTracker(Mutex<InFlightCalls>);
 
 #[derive(Debug, Default)]
-struct UnderWay {
+struct InFlightCalls {
     ticks: u64,
-    /// How many began after each tick.
-    since: BTreeMap<u64, usize>,
+    /// Number of in-flight calls by the tick at which they started.
+    by_start_tick: BTreeMap<u64, usize>,
 }
 
-impl Calls {
-    fn watch<T>(&self, call: impl FnOnce() -> T) -> T {
-        let begun = {
-            let mut under_way = self.0.lock();
-            let now = under_way.ticks;
-            *under_way.since.entry(now).or_default() += 1;
+impl CallTracker {
+    fn track<T>(&self, call: impl FnOnce() -> T) -> T {
+        let start_tick = {
+            let mut in_flight = self.0.lock();
+            let now = in_flight.ticks;
+            *in_flight.by_start_tick.entry(now).or_default() += 1;
             now
         };
-        let answer = call();
-        *self.0.lock().since.get_mut(&begun).expect("only what has ended is forgotten") -= 1;
-        answer
+        let result = call();
+        *self.0.lock().by_start_tick.get_mut(&start_tick).expect("entries with in-flight calls are never removed") -= 1;
+        result
     }
 }
 
-impl WatchedDisk {
-    /// Nothing is under way yet.
-    pub fn new(disk: Arc<dyn Disk>) -> WatchedDisk {
-        WatchedDisk(Watched { inner: disk, calls: Arc::default() })
+impl MonitoredFileSystem {
+    /// Wraps `fs`.
+    pub fn new(fs: Arc<dyn FileSystem>) -> MonitoredFileSystem {
+        MonitoredFileSystem(MonitoredHandle { inner: fs, calls: Arc::default() })
     }
 
-    /// One more tick has passed; gives how many whole ones the oldest call that is under way has taken.
+    /// Advances time by one tick. Returns the age of the oldest in-flight call in complete ticks.
     pub fn tick(&self) -> u64 {
-        let mut under_way = self.0.calls.0.lock();
-        under_way.since.retain(|_, calls| *calls > 0);
-        let waited = under_way.since.first_key_value().map_or(0, |(begun, _)| under_way.ticks - begun);
-        under_way.ticks += 1;
-        waited
+        let mut in_flight = self.0.calls.0.lock();
+        in_flight.by_start_tick.retain(|_, calls| *calls > 0);
+        let age = in_flight.by_start_tick.first_key_value().map_or(0, |(start_tick, _)| in_flight.ticks - start_tick);
+        in_flight.ticks += 1;
+        age
     }
 
-    fn watched<T>(&self, inner: T) -> Watched<T> {
-        Watched { inner, calls: self.0.calls.clone() }
+    fn wrap<T>(&self, inner: T) -> MonitoredHandle<T> {
+        MonitoredHandle { inner, calls: self.0.calls.clone() }
     }
 }
 
-impl Disk for WatchedDisk {
+impl FileSystem for MonitoredFileSystem {
     fn create_dir_all(&self, path: &Path) -> io::Result<()> {
         self.0.inner.create_dir_all(path)
     }
@@ -84,20 +86,20 @@ impl Disk for WatchedDisk {
         self.0.inner.open(path)
     }
 
-    fn forget_cached(&self, path: &Path) -> io::Result<()> {
-        self.0.inner.forget_cached(path)
+    fn drop_page_cache(&self, path: &Path) -> io::Result<()> {
+        self.0.inner.drop_page_cache(path)
     }
 
     fn create(&self, path: &Path) -> io::Result<Box<dyn WriteFile>> {
-        Ok(Box::new(self.watched(self.0.calls.watch(|| self.0.inner.create(path))?)))
+        Ok(Box::new(self.wrap(self.0.calls.track(|| self.0.inner.create(path))?)))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.0.calls.watch(|| self.0.inner.rename(from, to))
+        self.0.calls.track(|| self.0.inner.rename(from, to))
     }
 
-    fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.0.inner.link(from, to)
+    fn hard_link(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.0.inner.hard_link(from, to)
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
@@ -112,16 +114,16 @@ impl Disk for WatchedDisk {
         self.0.inner.remove_dir_all(dir)
     }
 
-    fn folder(&self, dir: &Path) -> io::Result<Box<dyn Folder>> {
-        Ok(Box::new(self.watched(self.0.inner.folder(dir)?)))
+    fn open_dir(&self, dir: &Path) -> io::Result<Box<dyn Directory>> {
+        Ok(Box::new(self.wrap(self.0.inner.open_dir(dir)?)))
     }
 
     fn free_bytes(&self, path: &Path) -> io::Result<u64> {
         self.0.inner.free_bytes(path)
     }
 
-    fn segment(&self, path: &Path, len: u64) -> io::Result<Arc<dyn Segment>> {
-        Ok(Arc::new(self.watched(self.0.calls.watch(|| self.0.inner.segment(path, len))?)))
+    fn open_segment(&self, path: &Path, len: u64) -> io::Result<Arc<dyn Segment>> {
+        Ok(Arc::new(self.wrap(self.0.calls.track(|| self.0.inner.open_segment(path, len))?)))
     }
 
     fn nonce(&self) -> io::Result<u64> {
@@ -129,15 +131,15 @@ impl Disk for WatchedDisk {
     }
 }
 
-impl Folder for Watched<Box<dyn Folder>> {
+impl Directory for MonitoredHandle<Box<dyn Directory>> {
     fn sync(&self) -> io::Result<()> {
-        self.calls.watch(|| self.inner.sync())
+        self.calls.track(|| self.inner.sync())
     }
 }
 
-impl io::Write for Watched<Box<dyn WriteFile>> {
+impl io::Write for MonitoredHandle<Box<dyn WriteFile>> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.calls.watch(|| self.inner.write(bytes))
+        self.calls.track(|| self.inner.write(bytes))
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -145,23 +147,23 @@ impl io::Write for Watched<Box<dyn WriteFile>> {
     }
 }
 
-impl WriteFile for Watched<Box<dyn WriteFile>> {
+impl WriteFile for MonitoredHandle<Box<dyn WriteFile>> {
     fn sync(&mut self) -> io::Result<()> {
-        self.calls.watch(|| self.inner.sync())
+        self.calls.track(|| self.inner.sync())
     }
 }
 
-impl Segment for Watched<Arc<dyn Segment>> {
+impl Segment for MonitoredHandle<Arc<dyn Segment>> {
     fn len(&self) -> u64 {
         self.inner.len()
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        self.calls.watch(|| self.inner.write_at(offset, bytes))
+        self.calls.track(|| self.inner.write_at(offset, bytes))
     }
 
     fn sync(&self, offset: u64, len: u64) -> io::Result<()> {
-        self.calls.watch(|| self.inner.sync(offset, len))
+        self.calls.track(|| self.inner.sync(offset, len))
     }
 
     fn read(&self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
@@ -172,18 +174,18 @@ impl Segment for Watched<Arc<dyn Segment>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::disk::FaultyDisk;
+    use crate::disk::FaultInjectionFileSystem;
 
     #[test]
-    fn the_oldest_call_that_is_under_way_tells_how_long_the_disk_has_hung() {
-        let disk = WatchedDisk::new(Arc::new(FaultyDisk::new(1)));
-        let calls = &disk.0.calls;
-        assert_eq!([disk.tick(), disk.tick()], [0, 0]);
-        calls.watch(|| {
-            assert_eq!([disk.tick(), disk.tick()], [0, 1]);
-            assert_eq!(calls.watch(|| disk.tick()), 2, "others come and go");
-            assert_eq!(disk.tick(), 3);
+    fn tick_returns_age_of_oldest_in_flight_call() {
+        let fs = MonitoredFileSystem::new(Arc::new(FaultInjectionFileSystem::new(1)));
+        let calls = &fs.0.calls;
+        assert_eq!([fs.tick(), fs.tick()], [0, 0]);
+        calls.track(|| {
+            assert_eq!([fs.tick(), fs.tick()], [0, 1]);
+            assert_eq!(calls.track(|| fs.tick()), 2, "other calls do not reset the age");
+            assert_eq!(fs.tick(), 3);
         });
-        assert_eq!(disk.tick(), 0);
+        assert_eq!(fs.tick(), 0);
     }
 }

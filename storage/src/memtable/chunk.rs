@@ -1,25 +1,27 @@
-//! Some rows of one table as columns, in order of arrival.
+//! A chunk of a memtable: rows of one table in columnar form, in arrival order.
 
 use std::ops::Range;
 
 use model::{Bitmap, ColumnId, FieldColumn, PointBatch, Values};
 
-/// Rows that a chunk may have: a row's address is its chunk's number and 13 bits. Not all that these can tell: with the few
-/// bytes that an allocator adds, a column would be just beyond 64 KiB and take a block of 80.
+/// Maximum number of rows per chunk. A row address is a chunk index plus 13 bits. The limit is
+/// slightly below 2^13 because, with allocator overhead, a full column would just exceed 64 KiB and
+/// occupy an 80 KiB block.
 pub(super) const CHUNK_ROWS: usize = (1 << ROW_BITS) - 64;
-/// A chunk with fewer rows is copied when a reader holds it and the writer goes on; a larger one is left as it is.
-pub(super) const COPY_ROWS: usize = 512;
+/// Copy-on-write threshold. If a reader holds the last chunk, the writer copies it if it has fewer
+/// rows than this, and otherwise starts a new chunk.
+pub(super) const COPY_ON_WRITE_ROWS: usize = 512;
 
-/// Chunks that a table may have.
+/// Maximum number of chunks per table.
 pub(super) const MAX_CHUNKS: usize = 1 << (32 - ROW_BITS);
 
 const ROW_BITS: u32 = 13;
 
-/// Absent values that any chunk may fill its columns up with, and how many more for each value that is there.
-const FREE_PADDING: usize = 4_096;
+/// Null padding allowed in a chunk: a fixed allowance, plus an allowance per non-null value.
+const BASE_PADDING: usize = 4_096;
 const PADDING_PER_VALUE: usize = 16;
 
-/// Where a row is: chunk and place in it.
+/// The location of a row: chunk index and row index within the chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RowAddress(u32);
 
@@ -40,7 +42,8 @@ impl RowAddress {
     }
 }
 
-/// Some rows as columns. A column may have fewer rows than the chunk: the rows after its end lack it.
+/// Rows in columnar form. A column may be shorter than the chunk, in which case the remaining rows
+/// are null.
 #[derive(Clone, Debug)]
 pub(super) struct Chunk {
     series: Vec<u32>,
@@ -49,9 +52,9 @@ pub(super) struct Chunk {
     min_time: i64,
     max_time: i64,
     bytes: usize,
-    /// About how many values are there.
+    /// Approximate number of non-null values.
     values: usize,
-    /// Absent values that columns were filled up with, because the rows of other batches lack them.
+    /// Number of nulls added to pad columns that some batches did not have.
     padding: usize,
 }
 
@@ -71,13 +74,13 @@ impl Default for Chunk {
 }
 
 impl Chunk {
-    /// A chunk that goes on after a full one: it has room for as many rows in the columns that most had, so that nothing is copied
-    /// while it grows.
-    pub(super) fn after(full: &Chunk) -> Chunk {
+    /// Creates the successor of a full chunk. Columns that covered most of its rows are
+    /// preallocated, so that the new chunk grows without reallocating.
+    pub(super) fn successor_of(full: &Chunk) -> Chunk {
         let column = |c: &FieldColumn| {
-            let mut values = Values::with_room(c.values.kind(), CHUNK_ROWS);
-            if let (Values::Str(room), Values::Str(full)) = (&mut values, &c.values) {
-                room.bytes.reserve(full.bytes.len());
+            let mut values = Values::with_capacity(c.values.kind(), CHUNK_ROWS);
+            if let (Values::Str(strings), Values::Str(full)) = (&mut values, &c.values) {
+                strings.bytes.reserve(full.bytes.len());
             }
             FieldColumn { id: c.id, values, valid: None }
         };
@@ -89,30 +92,32 @@ impl Chunk {
         }
     }
 
-    /// The fields that it has columns for.
+    /// Returns the ids of the fields that have a column in this chunk.
     pub(super) fn fields(&self) -> impl Iterator<Item = ColumnId> {
         self.columns.iter().map(|column| column.id)
     }
 
-    /// Whether so many values of a batch may join it: not where its columns would become nearly all absent values.
+    /// Returns whether appending `values` values from `batch` keeps null padding within its
+    /// allowance.
     pub(super) fn stays_dense_with(&self, batch: &PointBatch, values: usize) -> bool {
-        let allowed = (FREE_PADDING + PADDING_PER_VALUE * (self.values + values)).saturating_sub(self.padding);
-        let lacking = |from: &FieldColumn| self.rows() - self.column(from.id).map_or(0, |column| column.values.len());
-        self.rows() * batch.columns.len() <= allowed || batch.columns.iter().map(lacking).sum::<usize>() <= allowed
+        let allowed = (BASE_PADDING + PADDING_PER_VALUE * (self.values + values)).saturating_sub(self.padding);
+        let missing_rows = |from: &FieldColumn| self.rows() - self.column(from.id).map_or(0, |column| column.values.len());
+        self.rows() * batch.columns.len() <= allowed || batch.columns.iter().map(missing_rows).sum::<usize>() <= allowed
     }
 
-    /// Appends the rows `start..end` of a batch, which have about so many values; `numbers` are its series' numbers in the table.
-    pub(super) fn append(&mut self, batch: &PointBatch, numbers: &[u32], Range { start, end }: Range<usize>, values: usize) {
+    /// Appends the rows `start..end` of `batch`, which contain about `values` values. `series_ids`
+    /// maps the batch's series indexes to the table's series ids.
+    pub(super) fn append(&mut self, batch: &PointBatch, series_ids: &[u32], Range { start, end }: Range<usize>, values: usize) {
         let rows_before = self.rows();
         self.values += values;
-        self.series.extend(batch.row_series[start..end].iter().map(|&s| numbers[s as usize]));
+        self.series.extend(batch.row_series[start..end].iter().map(|&s| series_ids[s as usize]));
         let times = &batch.times[start..end];
         self.times.extend_from_slice(times);
         (self.min_time, self.max_time) = times.iter().fold((self.min_time, self.max_time), |(min, max), &t| (min.min(t), max.max(t)));
         self.bytes += (end - start) * (size_of::<u32>() + size_of::<i64>());
         for (i, from) in batch.columns.iter().enumerate() {
-            // Batches of a table mostly have the same columns in the same order.
-            let place = match self.columns.get(i) {
+            // Batches of one table usually have the same columns in the same order.
+            let index = match self.columns.get(i) {
                 Some(column) if column.id == from.id => i,
                 _ => self.columns.iter().position(|c| c.id == from.id).unwrap_or_else(|| {
                     self.columns.push(FieldColumn { id: from.id, values: Values::new(from.values.kind()), valid: None });
@@ -120,7 +125,7 @@ impl Chunk {
                     self.columns.len() - 1
                 }),
             };
-            let column = &mut self.columns[place];
+            let column = &mut self.columns[index];
             self.padding += rows_before - column.values.len();
             self.bytes += pad(column, rows_before);
             self.bytes += column.values.extend_range(&from.values, start, end);
@@ -141,7 +146,7 @@ impl Chunk {
         self.times.len()
     }
 
-    /// Each row's series number.
+    /// Returns the series id of each row.
     pub(super) fn series(&self) -> &[u32] {
         &self.series
     }
@@ -158,7 +163,7 @@ impl Chunk {
         self.max_time
     }
 
-    /// About how many bytes the rows take.
+    /// Returns the approximate memory usage in bytes.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -167,17 +172,17 @@ impl Chunk {
         self.columns.iter().find(|c| c.id == id)
     }
 
-    /// Where a field stands among its columns.
-    pub(super) fn place_of(&self, id: ColumnId) -> Option<u16> {
-        self.columns.iter().position(|c| c.id == id).map(|place| place as u16)
+    /// Returns the index of a field's column.
+    pub(super) fn column_index(&self, id: ColumnId) -> Option<u16> {
+        self.columns.iter().position(|c| c.id == id).map(|index| index as u16)
     }
 
-    pub(super) fn column_at(&self, place: u16) -> &FieldColumn {
-        &self.columns[usize::from(place)]
+    pub(super) fn column_at(&self, index: u16) -> &FieldColumn {
+        &self.columns[usize::from(index)]
     }
 }
 
-/// Lengthens a column to `rows` rows, which lack it; gives the bytes that this takes.
+/// Pads a column with nulls to `rows` rows and returns the number of bytes added.
 fn pad(column: &mut FieldColumn, rows: usize) -> usize {
     let len = column.values.len();
     if len >= rows {

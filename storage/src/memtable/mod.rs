@@ -1,18 +1,20 @@
-//! Applied points that are not yet in a file.
+//! The memtable: applied points that have not been flushed to a file yet.
 //!
-//! One writer appends; a reader [captures](Memtable::capture) everything that is there in constant time and reads on,
-//! in order of (series key, time), while the writer goes on. What a reader holds never changes: the writer copies the small
-//! chunk at the end or begins a new one. Rows are kept as they came; that a row stands twice is settled when it is read:
-//! the later one wins, field by field.
+//! A single writer appends. A reader takes a [snapshot](Memtable::snapshot) in constant time and
+//! reads it in (series key, time) order while the writer continues. A snapshot is immutable: the
+//! writer either copies the last chunk, if it is small, or starts a new one. Rows are stored in
+//! arrival order. Duplicate rows are resolved on read, where the later write wins field by field.
 //!
 //! ```text
-//! memtable ── table ── series keys   in blocks; a series' number is its place
-//!                  └── chunks        columns of up to 8,128 rows: series number, time, fields
+//! memtable ── table ── series keys   in blocks; a series id is the key's position
+//!                  └── chunks        columns of up to 8,128 rows: series id, time, fields
 //! ```
 //!
-//! Rows with quite other fields than those before them begin a new chunk: memory follows the values, not rows times columns.
+//! Rows whose fields differ greatly from those of earlier rows start a new chunk, so memory is
+//! proportional to the number of values, not to rows times columns.
 //!
-//! It does not know the log, files or retries. Its bytes are counted, and bounded by whoever seals it.
+//! The memtable is independent of the WAL, files and idempotency. It tracks its size; the caller
+//! bounds that by sealing it.
 
 mod chunk;
 mod series;
@@ -24,33 +26,33 @@ use std::sync::Arc;
 use hashbrown::HashMap;
 use model::{Bitmap, ColumnId, PointBatch, TableId, Timestamp};
 
-use self::chunk::{CHUNK_ROWS, COPY_ROWS, Chunk, MAX_CHUNKS};
+use self::chunk::{CHUNK_ROWS, COPY_ON_WRITE_ROWS, Chunk, MAX_CHUNKS};
 use self::series::{KeyBlock, SeriesIndex};
-pub(crate) use self::sorted::Sorted;
+pub(crate) use self::sorted::SortedRows;
 
-/// Bytes that a table, however small, is counted with.
-const TABLE_BYTES: usize = 1024;
-/// Bytes that a series is counted with besides its key.
-const SERIES_BYTES: usize = 24;
+/// Fixed overhead in bytes charged per table.
+const TABLE_OVERHEAD_BYTES: usize = 1024;
+/// Overhead in bytes charged per series, in addition to its key.
+const SERIES_OVERHEAD_BYTES: usize = 24;
 
-/// What a reader holds: every table's rows as of one moment.
-pub(crate) type Captured = Arc<HashMap<TableId, Arc<TableRows>>>;
+/// An immutable point-in-time view of the rows of all tables.
+pub(crate) type MemtableSnapshot = Arc<HashMap<TableId, Arc<TableRows>>>;
 
-/// The rows of all tables since the last seal.
+/// The rows of all tables written since the last seal.
 #[derive(Debug, Default)]
 pub(crate) struct Memtable {
-    tables: Captured,
-    /// Finds a series' number; the writer's own.
+    tables: MemtableSnapshot,
+    /// Per-table index from series key to series id. Used only by the writer.
     series: HashMap<TableId, SeriesIndex>,
-    /// The series of the batches to those of their tables, where that is known; kept to be reused.
-    known: Vec<Option<u32>>,
-    /// Those of one batch, all of them; likewise.
-    numbers: Vec<u32>,
+    /// Scratch buffer: the id of each series in the batches being inserted, if it already exists.
+    existing_ids: Vec<Option<u32>>,
+    /// Scratch buffer: the ids of all series of one batch.
+    series_ids: Vec<u32>,
     rows: usize,
     bytes: usize,
 }
 
-/// The rows of one table, in order of arrival.
+/// The rows of one table, in arrival order.
 #[derive(Clone, Debug)]
 pub(crate) struct TableRows {
     chunks: Vec<Arc<Chunk>>,
@@ -58,64 +60,67 @@ pub(crate) struct TableRows {
     series: usize,
     rows: usize,
     bytes: usize,
-    /// The highest schema version by which a row's columns were looked up.
+    /// The highest schema version that any row was written with.
     schema_version: u32,
 }
 
 impl Memtable {
-    /// Appends the rows of these batches, in order. Those of many small requests are best given together.
+    /// Appends the rows of `batches` in order. Passing many small batches in one call is faster
+    /// than inserting them separately.
     pub(crate) fn insert(&mut self, batches: &[&PointBatch]) {
-        let sought = batches.iter().flat_map(|batch| {
+        let lookups = batches.iter().flat_map(|batch| {
             let table = self.series.get(&batch.table).zip(self.tables.get(&batch.table).map(|rows| &rows.keys[..]));
             (0..batch.series()).map(move |i| (batch.key(i), table))
         });
-        self.known.clear();
-        series::find_all(sought, &mut self.known);
-        let (tables, mut known) = (Arc::make_mut(&mut self.tables), self.known.iter());
+        self.existing_ids.clear();
+        series::lookup_many(lookups, &mut self.existing_ids);
+        let (tables, mut existing_ids) = (Arc::make_mut(&mut self.tables), self.existing_ids.iter());
         for batch in batches {
             let table = tables.entry(batch.table).or_insert_with(|| {
-                self.bytes += TABLE_BYTES;
+                self.bytes += TABLE_OVERHEAD_BYTES;
                 Arc::new(TableRows::new())
             });
             let table = Arc::make_mut(table);
             let before = table.bytes;
             let index = self.series.entry(batch.table).or_default();
-            self.numbers.clear();
-            let numbers = (0..batch.series()).zip(&mut known).map(|(i, known)| known.unwrap_or_else(|| table.number(index, batch.key(i))));
-            self.numbers.extend(numbers);
-            table.append(batch, &self.numbers);
+            self.series_ids.clear();
+            let series_ids = (0..batch.series())
+                .zip(&mut existing_ids)
+                .map(|(i, existing_ids)| existing_ids.unwrap_or_else(|| table.get_or_add_series(index, batch.key(i))));
+            self.series_ids.extend(series_ids);
+            table.append(batch, &self.series_ids);
             self.rows += batch.rows();
             self.bytes += table.bytes - before;
         }
     }
 
-    /// Forgets a table's rows.
+    /// Removes all rows of a table.
     pub(crate) fn drop_table(&mut self, table: TableId) {
         if self.tables.contains_key(&table)
-            && let Some(gone) = Arc::make_mut(&mut self.tables).remove(&table)
+            && let Some(removed) = Arc::make_mut(&mut self.tables).remove(&table)
         {
             self.series.remove(&table);
-            self.rows -= gone.rows;
-            self.bytes -= gone.bytes;
+            self.rows -= removed.rows;
+            self.bytes -= removed.bytes;
         }
     }
 
-    /// Tables that have rows.
+    /// Returns the number of tables that have rows.
     pub(crate) fn tables(&self) -> usize {
         self.tables.len()
     }
 
-    /// Everything that is there now.
-    pub(crate) fn capture(&self) -> Captured {
+    /// Returns a snapshot of the current contents.
+    pub(crate) fn snapshot(&self) -> MemtableSnapshot {
         self.tables.clone()
     }
 
-    /// Rows of all tables, counted as often as they were written.
+    /// Returns the number of rows in all tables, including duplicates.
     pub(crate) fn rows(&self) -> usize {
         self.rows
     }
 
-    /// About how many bytes of memory the rows take.
+    /// Returns the approximate memory usage in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -123,91 +128,92 @@ impl Memtable {
 
 impl TableRows {
     fn new() -> TableRows {
-        TableRows { chunks: Vec::new(), keys: Vec::new(), series: 0, rows: 0, bytes: TABLE_BYTES, schema_version: 0 }
+        TableRows { chunks: Vec::new(), keys: Vec::new(), series: 0, rows: 0, bytes: TABLE_OVERHEAD_BYTES, schema_version: 0 }
     }
 
-    /// The number of the series with this key, a new one if need be.
-    fn number(&mut self, index: &mut SeriesIndex, key: &[u8]) -> u32 {
-        let (number, new) = index.find_or_add(&mut self.keys, key);
-        if new {
+    /// Returns the id of the series with this key, adding the series if it is new.
+    fn get_or_add_series(&mut self, index: &mut SeriesIndex, key: &[u8]) -> u32 {
+        let (id, is_new) = index.find_or_add(&mut self.keys, key);
+        if is_new {
             self.series += 1;
-            self.bytes += key.len() + SERIES_BYTES;
+            self.bytes += key.len() + SERIES_OVERHEAD_BYTES;
         }
-        number
+        id
     }
 
-    fn append(&mut self, batch: &PointBatch, numbers: &[u32]) {
+    fn append(&mut self, batch: &PointBatch, series_ids: &[u32]) {
         self.schema_version = self.schema_version.max(batch.schema_version);
         let values: usize = batch.columns.iter().map(|column| column.valid.as_ref().map_or(batch.rows(), Bitmap::count)).sum();
-        let values_of_row = values.div_ceil(batch.rows().max(1));
+        let values_per_row = values.div_ceil(batch.rows().max(1));
         let mut start = 0;
         while start < batch.rows() {
-            let chunk = self.open_chunk(batch, batch.rows() - start, values_of_row);
+            let chunk = self.open_chunk(batch, batch.rows() - start, values_per_row);
             let end = batch.rows().min(start + CHUNK_ROWS - chunk.rows());
             let before = chunk.bytes();
-            chunk.append(batch, numbers, start..end, (end - start) * values_of_row);
+            chunk.append(batch, series_ids, start..end, (end - start) * values_per_row);
             self.bytes += chunk.bytes() - before;
             self.rows += end - start;
             start = end;
         }
     }
 
-    /// The chunk at the end, if it has room for some of so many rows of a batch and can be written to, otherwise a new one.
-    fn open_chunk(&mut self, batch: &PointBatch, rows: usize, values_of_row: usize) -> &mut Chunk {
-        let are_many = self.chunks.len() >= MAX_CHUNKS / 2;
+    /// Returns the chunk to append up to `rows` rows of `batch` to: the last chunk if it has
+    /// capacity and is writable, otherwise a new one.
+    fn open_chunk(&mut self, batch: &PointBatch, rows: usize, values_per_row: usize) -> &mut Chunk {
+        let near_chunk_limit = self.chunks.len() >= MAX_CHUNKS / 2;
         let usable = self.chunks.last_mut().is_some_and(|last| {
-            let room = CHUNK_ROWS - last.rows();
-            let fits = room > 0 && (are_many || last.stays_dense_with(batch, rows.min(room) * values_of_row));
-            // A reader holds the chunk: a small one is copied, a large one stays as it is.
-            fits && (last.rows() < COPY_ROWS || Arc::get_mut(last).is_some())
+            let free_rows = CHUNK_ROWS - last.rows();
+            let fits = free_rows > 0 && (near_chunk_limit || last.stays_dense_with(batch, rows.min(free_rows) * values_per_row));
+            // If a reader holds the chunk, copy it only if it is small.
+            fits && (last.rows() < COPY_ON_WRITE_ROWS || Arc::get_mut(last).is_some())
         });
         if !usable {
             let next = match self.chunks.last() {
-                Some(full) if full.rows() == CHUNK_ROWS => Chunk::after(full),
+                Some(full) if full.rows() == CHUNK_ROWS => Chunk::successor_of(full),
                 _ => Chunk::default(),
             };
             self.chunks.push(Arc::new(next));
         }
-        Arc::make_mut(self.chunks.last_mut().expect("there is one"))
+        Arc::make_mut(self.chunks.last_mut().expect("the table has at least one chunk"))
     }
 
-    /// Rows, counted as often as they were written.
+    /// Returns the number of rows, including duplicates.
     pub(crate) fn rows(&self) -> usize {
         self.rows
     }
 
-    /// About how many bytes of memory they take.
+    /// Returns the approximate memory usage in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// The highest schema version by which a row's columns were looked up.
+    /// Returns the highest schema version that any row was written with.
     pub(crate) fn schema_version(&self) -> u32 {
         self.schema_version
     }
 
-    /// The fields of which any row may have a value.
+    /// Returns the fields that may be non-null in some row.
     pub(crate) fn fields(&self) -> BTreeSet<ColumnId> {
         self.chunks.iter().flat_map(|chunk| chunk.fields()).collect()
     }
 
-    /// The oldest and the newest time.
-    pub(crate) fn times(&self) -> (i64, i64) {
+    /// Returns the minimum and maximum timestamps.
+    pub(crate) fn time_range(&self) -> (i64, i64) {
         self.chunks.iter().fold((i64::MAX, i64::MIN), |(min, max), c| (min.min(c.min_time()), max.max(c.max_time())))
     }
 
-    /// How many rows each UTC day has, counted as often as they were written.
-    pub(crate) fn days(&self) -> BTreeMap<i32, u64> {
-        let mut days = BTreeMap::new();
+    /// Returns the number of rows per UTC day, including duplicates.
+    pub(crate) fn rows_per_day(&self) -> BTreeMap<i32, u64> {
+        let mut rows_per_day = BTreeMap::new();
         for chunk in &self.chunks {
             let first = Timestamp(chunk.min_time()).day();
             if first == Timestamp(chunk.max_time()).day() {
-                *days.entry(first).or_default() += chunk.rows() as u64;
+                *rows_per_day.entry(first).or_default() += chunk.rows() as u64;
             } else {
-                chunk.times().iter().for_each(|&t| *days.entry(Timestamp(t).day()).or_default() += 1);
+                chunk.times().iter().for_each(|&t| *rows_per_day.entry(Timestamp(t).day()).or_default() += 1);
             }
         }
-        days
+        rows_per_day
     }
 }
 

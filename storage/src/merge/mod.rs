@@ -1,12 +1,14 @@
-//! Several sorted sources of one table become one: rows in order of (series key, time), each identity once.
+//! K-way merge of sorted sources of one table. The output is in (series key, time) order and has no
+//! duplicate rows.
 //!
-//! Where sources hold the same row, its fields merge: of the sources in their order of writes the latest that has a value
-//! wins the field (rules 1 and 2 of docs/rules.md). Work is done per run and not per row wherever it can be: a stretch of rows that
-//! lies in one source only is found by its ends and copied whole. Filters and files are not known here; the scan and the
-//! compaction both lean on this one function, so they cannot disagree about what a row is.
+//! If several sources contain the same row, its fields are merged: for each field, the latest
+//! source in write order that has a value wins (rules 1 and 2 of docs/rules.md). Where possible the
+//! merge works on runs instead of rows: a range of rows that is in only one source is located by
+//! its boundaries and copied in bulk. This module knows nothing of filters or files. Scans and
+//! compaction both use it, so they resolve duplicates identically.
 //!
-//! The columns of every source are [`layout`]: `time`, every tag of the table in key order, then fields. The output has those of them
-//! that are asked for.
+//! Every source has the columns of a [`layout`]: `time`, all tags of the table in key order, then
+//! fields. The output has the projected subset.
 
 mod output;
 mod runs;
@@ -18,65 +20,82 @@ use arrow::buffer::ScalarBuffer;
 use arrow::datatypes::{SchemaRef, TimestampNanosecondType};
 use model::{ColumnId, TableSchema};
 
-use self::output::Output;
-pub(crate) use self::runs::Runs;
+use self::output::MergeBatchBuilder;
+pub(crate) use self::runs::SeriesRuns;
 use crate::batch_bytes::BATCH_BYTES;
 use crate::key_columns::KeyColumns;
-use crate::scan::{Rows, ScanColumn};
+use crate::scan::{BatchIter, ScanColumn};
 use crate::{Result, scan};
 
-/// The columns that sources must have to be merged: `time`, all tags in key order, then these fields.
+/// Returns the columns that merge sources must have: `time`, all tags in key order, then `fields`.
 pub fn layout(table: &TableSchema, fields: impl IntoIterator<Item = ColumnId>) -> Vec<ScanColumn> {
     let tags = table.tags().into_iter().map(|c| c.id);
     std::iter::once(ScanColumn::Time).chain(tags.chain(fields).map(ScanColumn::Column)).collect()
 }
 
-/// The layout of whole rows, which is also the order of [`scan::arrow_schema`] and of files.
-pub fn whole_layout(table: &TableSchema) -> Vec<ScanColumn> {
+/// Returns the layout with all fields, which is also the column order of [`scan::arrow_schema`] and
+/// of files.
+pub fn full_layout(table: &TableSchema) -> Vec<ScanColumn> {
     layout(table, table.fields().map(|c| c.id))
 }
 
-/// Where in `layout` the columns are that are asked for.
-pub(crate) fn places(layout: &[ScanColumn], asked: &[ScanColumn]) -> Vec<usize> {
-    asked.iter().map(|asked| layout.iter().position(|c| c == asked).expect("merging needs all that was asked for")).collect()
+/// Returns the index in `layout` of each projected column.
+pub(crate) fn projection_indices(layout: &[ScanColumn], projection: &[ScanColumn]) -> Vec<usize> {
+    projection.iter().map(|column| layout.iter().position(|c| c == column).expect("the layout contains every projected column")).collect()
 }
 
-/// Merges sources given in their order of writes, oldest first. Each is in order and holds a row once; all have the
-/// columns of `layout` of `table`. The output has those that are `asked` for: the others are compared and not copied. Its batches
-/// have about `batch_rows` rows, fewer where rows are large.
-pub fn merge(table: &TableSchema, layout: &[ScanColumn], asked: &[ScanColumn], mut sources: Vec<Rows>, batch_rows: usize) -> Rows {
-    let places = places(layout, asked);
+/// Merges `sources`, which are given in write order, oldest first.
+///
+/// Each source must be sorted, have no duplicate rows and have the columns of `layout`. The output
+/// has the columns of `projection`; other columns are compared but not copied. Output batches have
+/// about `batch_rows` rows, or fewer if rows are large.
+pub fn merge(
+    table: &TableSchema,
+    layout: &[ScanColumn],
+    projection: &[ScanColumn],
+    mut sources: Vec<BatchIter>,
+    batch_rows: usize,
+) -> BatchIter {
+    let column_indices = projection_indices(layout, projection);
     match sources.len() {
         0 => Box::new(std::iter::empty()),
-        1 => Box::new(sources.swap_remove(0).map(move |batch| Ok(batch?.project(&places).expect("a source has the layout's columns")))),
-        _ => Box::new(Merge::new(scan::schema_of(table, asked), places, KeyColumns::of(table), sources, batch_rows.max(1))),
+        1 => Box::new(
+            sources.swap_remove(0).map(move |batch| Ok(batch?.project(&column_indices).expect("a source has the layout's columns"))),
+        ),
+        _ => Box::new(MergeIterator::new(
+            scan::projected_schema(table, projection),
+            column_indices,
+            KeyColumns::for_table(table),
+            sources,
+            batch_rows.max(1),
+        )),
     }
 }
 
-/// One source and where it stands.
-struct Cursor {
-    rows: Rows,
-    /// `None` once the source has ended.
-    current: Option<Current>,
+/// A source and the read position in it.
+struct SourceCursor {
+    rows: BatchIter,
+    /// `None` once the source is exhausted.
+    current: Option<CurrentBatch>,
 }
 
-/// The batch in hand of one source.
-struct Current {
+/// The current batch of a source.
+struct CurrentBatch {
     batch: Arc<RecordBatch>,
     times: ScalarBuffer<i64>,
-    runs: Runs,
-    /// The run that `at` lies in.
+    runs: SeriesRuns,
+    /// Index of the series run that contains `position`.
     run: usize,
-    /// The next row.
-    at: usize,
+    /// Index of the next row.
+    position: usize,
 }
 
-impl Current {
-    fn new(batch: RecordBatch, tags: KeyColumns) -> Current {
+impl CurrentBatch {
+    fn new(batch: RecordBatch, tags: KeyColumns) -> CurrentBatch {
         let times = batch.column(0).as_primitive::<TimestampNanosecondType>().values().clone();
-        let runs = Runs::with_keys(&batch, tags);
-        debug_assert!(in_order(&times, &runs), "a source gives its rows in order, each once");
-        Current { batch: Arc::new(batch), times, runs, run: 0, at: 0 }
+        let runs = SeriesRuns::with_keys(&batch, tags);
+        debug_assert!(is_strictly_sorted(&times, &runs), "a source must be sorted and have no duplicate rows");
+        CurrentBatch { batch: Arc::new(batch), times, runs, run: 0, position: 0 }
     }
 
     fn key(&self) -> &[u8] {
@@ -92,84 +111,84 @@ impl Current {
     }
 }
 
-fn in_order(times: &[i64], runs: &Runs) -> bool {
+fn is_strictly_sorted(times: &[i64], runs: &SeriesRuns) -> bool {
     (0..runs.len()).all(|r| {
         let ordered = times[runs.start(r)..runs.end(r)].windows(2).all(|w| w[0] < w[1]);
         ordered && (r == 0 || runs.key(r - 1) < runs.key(r))
     })
 }
 
-struct Merge {
+struct MergeIterator {
     tags: KeyColumns,
-    cursors: Vec<Cursor>,
-    /// Cursors that stand in the series at hand, oldest first; kept here to be reused.
-    same: Vec<usize>,
-    output: Output,
-    state: State,
+    cursors: Vec<SourceCursor>,
+    /// Scratch buffer: the cursors positioned at the current series, oldest source first.
+    active: Vec<usize>,
+    output: MergeBatchBuilder,
+    state: MergeState,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum State {
+enum MergeState {
     New,
     Running,
-    Ended,
+    Finished,
 }
 
-impl Merge {
-    fn new(schema: SchemaRef, places: Vec<usize>, tags: KeyColumns, sources: Vec<Rows>, batch_rows: usize) -> Merge {
-        // Besides the batch in hand of each source, the output may hold on to as much again.
-        let max_outlived_bytes = sources.len() * BATCH_BYTES;
-        Merge {
+impl MergeIterator {
+    fn new(schema: SchemaRef, column_indices: Vec<usize>, tags: KeyColumns, sources: Vec<BatchIter>, batch_rows: usize) -> MergeIterator {
+        // The output may retain as many bytes again as the current batches of all sources.
+        let max_retained_bytes = sources.len() * BATCH_BYTES;
+        MergeIterator {
             tags,
-            cursors: sources.into_iter().map(|rows| Cursor { rows, current: None }).collect(),
-            same: Vec::new(),
-            output: Output::new(schema, places, 1 + tags.count(), batch_rows, max_outlived_bytes),
-            state: State::New,
+            cursors: sources.into_iter().map(|rows| SourceCursor { rows, current: None }).collect(),
+            active: Vec::new(),
+            output: MergeBatchBuilder::new(schema, column_indices, 1 + tags.count(), batch_rows, max_retained_bytes),
+            state: MergeState::New,
         }
     }
 
-    /// Moves a cursor over `n` rows, which lie in its batch.
+    /// Advances a cursor by `n` rows, which must be within its current batch.
     fn advance(&mut self, cursor: usize, n: usize) -> Result<()> {
-        let current = self.cursors[cursor].current.as_mut().expect("only a cursor with rows moves");
-        current.at += n;
-        if current.at == current.rows() {
-            self.output.outlives(&current.batch);
-            return self.load(cursor);
+        let current = self.cursors[cursor].current.as_mut().expect("an exhausted cursor is not advanced");
+        current.position += n;
+        if current.position == current.rows() {
+            self.output.note_retained(&current.batch);
+            return self.load_next_batch(cursor);
         }
-        while current.at >= current.run_end() {
+        while current.position >= current.run_end() {
             current.run += 1;
         }
         Ok(())
     }
 
-    /// Takes a cursor's next batch with rows.
-    fn load(&mut self, cursor: usize) -> Result<()> {
+    /// Loads the next non-empty batch of a cursor.
+    fn load_next_batch(&mut self, cursor: usize) -> Result<()> {
         let cursor = &mut self.cursors[cursor];
         cursor.current = None;
         for batch in cursor.rows.by_ref() {
             let batch = batch?;
             if batch.num_rows() > 0 {
-                cursor.current = Some(Current::new(batch, self.tags));
+                cursor.current = Some(CurrentBatch::new(batch, self.tags));
                 break;
             }
         }
         Ok(())
     }
 
-    /// One stretch of the output. `false`: all sources have ended.
+    /// Emits the next run of rows. Returns `false` once all sources are exhausted.
     fn step(&mut self) -> Result<bool> {
-        self.same.clear();
-        let mut least: Option<&[u8]> = None;
+        self.active.clear();
+        let mut min_key: Option<&[u8]> = None;
         let mut next: Option<&[u8]> = None;
         for (i, cursor) in self.cursors.iter().enumerate() {
             let Some(current) = &cursor.current else { continue };
             let key = current.key();
-            match least.map(|least| key.cmp(least)) {
-                None => least = Some(key),
+            match min_key.map(|min_key| key.cmp(min_key)) {
+                None => min_key = Some(key),
                 Some(std::cmp::Ordering::Equal) => {}
                 Some(std::cmp::Ordering::Less) => {
-                    next = least.replace(key);
-                    self.same.clear();
+                    next = min_key.replace(key);
+                    self.active.clear();
                 }
                 Some(std::cmp::Ordering::Greater) => {
                     if next.is_none_or(|next| key < next) {
@@ -178,19 +197,19 @@ impl Merge {
                     continue;
                 }
             }
-            self.same.push(i);
+            self.active.push(i);
         }
-        match self.same[..] {
+        match self.active[..] {
             [] => Ok(false),
             [only] => {
-                let current = self.cursors[only].current.as_ref().expect("it has a key");
+                let current = self.cursors[only].current.as_ref().expect("the cursor has a current batch");
                 let until = match next {
-                    // The series before `next` are in this source alone.
+                    // The series before `next` are only in this source.
                     Some(next) => current.runs.end(current.runs.last_before(next, current.run)),
                     None => current.rows(),
                 };
-                let n = (until - current.at).min(self.output.room());
-                self.output.push(&current.batch, current.at, n);
+                let n = (until - current.position).min(self.output.remaining_rows());
+                self.output.push(&current.batch, current.position, n);
                 self.advance(only, n)?;
                 Ok(true)
             }
@@ -198,14 +217,16 @@ impl Merge {
         }
     }
 
-    /// Interleaves the cursors in `same`, which stand in one series, until one of them leaves its run or the output is full.
+    /// Interleaves the cursors in `active`, which are at the same series, until one reaches the end
+    /// of its run or the output is full.
     fn merge_series(&mut self) -> Result<()> {
         loop {
-            // The earliest time, who has it first, and the earliest time after it.
+            // Find the earliest timestamp, the first cursor that has it, and the next later
+            // timestamp.
             let (mut earliest, mut first, mut ties, mut bound) = (i64::MAX, usize::MAX, 0, None::<i64>);
-            for &i in &self.same {
-                let current = self.cursors[i].current.as_ref().expect("it stands in the series");
-                let time = current.times[current.at];
+            for &i in &self.active {
+                let current = self.cursors[i].current.as_ref().expect("an active cursor has a current batch");
+                let time = current.times[current.position];
                 if first == usize::MAX || time < earliest {
                     if first != usize::MAX {
                         bound = Some(earliest);
@@ -217,54 +238,55 @@ impl Merge {
                     bound = Some(bound.map_or(time, |b| b.min(time)));
                 }
             }
-            let left_run = if ties == 1 {
-                let current = self.cursors[first].current.as_ref().expect("it stands in the series");
+            let run_ended = if ties == 1 {
+                let current = self.cursors[first].current.as_ref().expect("an active cursor has a current batch");
                 let end = current.run_end();
-                let bound = bound.expect("two cursors at least are in the series");
-                let n = stretch(&current.times[current.at..end], bound).min(self.output.room());
-                self.output.push(&current.batch, current.at, n);
-                let left_run = current.at + n == end;
+                let bound = bound.expect("at least two cursors are active");
+                let n = count_before(&current.times[current.position..end], bound).min(self.output.remaining_rows());
+                self.output.push(&current.batch, current.position, n);
+                let run_ended = current.position + n == end;
                 self.advance(first, n)?;
-                left_run
+                run_ended
             } else {
-                let mut left_run = false;
+                let mut run_ended = false;
                 self.output.begin_merged();
-                for &i in self.same.iter().rev() {
-                    let current = self.cursors[i].current.as_ref().expect("it stands in the series");
-                    if current.times[current.at] == earliest {
-                        self.output.push_version(&current.batch, current.at);
-                        left_run |= current.at + 1 == current.run_end();
+                for &i in self.active.iter().rev() {
+                    let current = self.cursors[i].current.as_ref().expect("an active cursor has a current batch");
+                    if current.times[current.position] == earliest {
+                        self.output.push_version(&current.batch, current.position);
+                        run_ended |= current.position + 1 == current.run_end();
                     }
                 }
-                for k in 0..self.same.len() {
-                    let i = self.same[k];
-                    let current = self.cursors[i].current.as_ref().expect("it stands in the series");
-                    if current.times[current.at] == earliest {
+                for k in 0..self.active.len() {
+                    let i = self.active[k];
+                    let current = self.cursors[i].current.as_ref().expect("an active cursor has a current batch");
+                    if current.times[current.position] == earliest {
                         self.advance(i, 1)?;
                     }
                 }
-                left_run
+                run_ended
             };
-            if left_run || self.output.room() == 0 {
+            if run_ended || self.output.remaining_rows() == 0 {
                 return Ok(());
             }
         }
     }
 
     fn next_batch(&mut self) -> Result<Option<RecordBatch>> {
-        if self.state == State::New {
+        if self.state == MergeState::New {
             for i in 0..self.cursors.len() {
-                self.load(i)?;
+                self.load_next_batch(i)?;
             }
-            self.state = State::Running;
+            self.state = MergeState::Running;
         }
-        while self.output.room() > 0 && self.step()? {}
-        Ok(self.output.take())
+        while self.output.remaining_rows() > 0 && self.step()? {}
+        Ok(self.output.finish_batch())
     }
 }
 
-/// How many of the first `times`, which ascend and of which one at least is before `bound`, are before it.
-fn stretch(times: &[i64], bound: i64) -> usize {
+/// Returns the number of leading `times` that are less than `bound`, using galloping search.
+/// `times` must be ascending and its first element less than `bound`.
+fn count_before(times: &[i64], bound: i64) -> usize {
     let mut step = 1;
     while step < times.len() && times[step] < bound {
         step *= 2;
@@ -273,22 +295,23 @@ fn stretch(times: &[i64], bound: i64) -> usize {
     from + times[from..step.min(times.len())].partition_point(|&t| t < bound)
 }
 
-impl Iterator for Merge {
+impl Iterator for MergeIterator {
     type Item = Result<RecordBatch>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        if self.state == State::Ended {
+        if self.state == MergeState::Finished {
             return None;
         }
         match self.next_batch() {
             Ok(Some(batch)) => Some(Ok(batch)),
             Ok(None) => {
-                self.state = State::Ended;
+                self.state = MergeState::Finished;
                 None
             }
             Err(error) => {
-                // After an error there is nothing more: a reader must never take the rest for an answer.
-                self.state = State::Ended;
+                // End the stream after an error, so that a reader cannot mistake the remaining rows
+                // for a valid result.
+                self.state = MergeState::Finished;
                 Some(Err(error))
             }
         }

@@ -1,31 +1,32 @@
-//! Where one series ends and the next begins in a sorted batch.
+//! Finds the series boundaries in a sorted batch.
 
 use arrow::array::{Array, RecordBatch, StringViewArray};
 
 use crate::key_columns::KeyColumns;
 
-/// The runs of rows with equal tags in one batch, and on demand their series keys.
+/// The runs of rows with equal tags in one batch, optionally with their series keys.
 #[derive(Debug, Default)]
-pub(crate) struct Runs {
-    /// Where each run ends.
+pub(crate) struct SeriesRuns {
+    /// End offset of each run.
     ends: Vec<u32>,
     keys: Vec<u8>,
     key_ends: Vec<u32>,
 }
 
-impl Runs {
-    /// The runs of a batch's series.
-    pub(crate) fn new(batch: &RecordBatch, tags: KeyColumns) -> Runs {
-        Runs::of(&tags.in_batch(batch), batch.num_rows())
+impl SeriesRuns {
+    /// Finds the runs of a batch, without their keys.
+    pub(crate) fn new(batch: &RecordBatch, tags: KeyColumns) -> SeriesRuns {
+        SeriesRuns::from_columns(&tags.tag_arrays(batch), batch.num_rows())
     }
 
-    /// The runs of rows in which all of these columns have equal values.
-    pub(crate) fn of(columns: &[&StringViewArray], rows: usize) -> Runs {
-        let mut runs = Runs::default();
+    /// Finds the runs of rows that are equal in all of `columns`.
+    pub(crate) fn from_columns(columns: &[&StringViewArray], rows: usize) -> SeriesRuns {
+        let mut runs = SeriesRuns::default();
         if rows == 0 {
             return runs;
         }
-        // Equal views are equal texts; unequal ones are looked at more closely below, once per run and seldom more.
+        // Equal views imply equal strings. Unequal views are compared by value below, which is
+        // usually needed only once per run.
         let mut differs = vec![false; rows];
         for column in columns {
             let views: &[u128] = column.views();
@@ -47,45 +48,46 @@ impl Runs {
         runs
     }
 
-    /// The runs and their series keys.
-    pub(crate) fn with_keys(batch: &RecordBatch, tags: KeyColumns) -> Runs {
-        let columns = tags.in_batch(batch);
-        let mut runs = Runs::of(&columns, batch.num_rows());
+    /// Finds the runs of a batch and computes their series keys.
+    pub(crate) fn with_keys(batch: &RecordBatch, tags: KeyColumns) -> SeriesRuns {
+        let columns = tags.tag_arrays(batch);
+        let mut runs = SeriesRuns::from_columns(&columns, batch.num_rows());
         for run in 0..runs.len() {
             let row = runs.start(run);
-            tags.write(&mut runs.keys, &columns, row);
+            tags.write_key(&mut runs.keys, &columns, row);
             runs.key_ends.push(runs.keys.len() as u32);
         }
         runs
     }
 
-    /// How many runs.
+    /// Returns the number of runs.
     pub(crate) fn len(&self) -> usize {
         self.ends.len()
     }
 
-    /// The first row of run `i`.
+    /// Returns the first row of run `i`.
     pub(crate) fn start(&self, i: usize) -> usize {
         if i == 0 { 0 } else { self.ends[i - 1] as usize }
     }
 
-    /// The row after the last of run `i`.
+    /// Returns the exclusive end of run `i`.
     pub(crate) fn end(&self, i: usize) -> usize {
         self.ends[i] as usize
     }
 
-    /// The series key of run `i`.
+    /// Returns the series key of run `i`.
     pub(crate) fn key(&self, i: usize) -> &[u8] {
         let start = if i == 0 { 0 } else { self.key_ends[i - 1] as usize };
         &self.keys[start..self.key_ends[i] as usize]
     }
 
-    /// About how many bytes of memory they take.
+    /// Returns the approximate memory usage in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.keys.len() + (self.ends.len() + self.key_ends.len()) * size_of::<u32>()
     }
 
-    /// The last run, `from` or later, whose key is before `bound`; run `from` is.
+    /// Returns the last run at or after `from` whose key is less than `bound`. The key of run
+    /// `from` must be less than `bound`.
     pub(crate) fn last_before(&self, bound: &[u8], from: usize) -> usize {
         let mut step = 1;
         while from + step < self.len() && self.key(from + step) < bound {

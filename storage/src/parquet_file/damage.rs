@@ -1,7 +1,7 @@
-//! Which files were found damaged and are not replaced yet.
+//! Tracks files that were found corrupt and have not been replaced yet.
 //!
-//! Whoever reads a file and meets damage has it noted here, so that it can be looked at whole and replaced; what was read is an
-//! error all the same. A file is forgotten once a whole one has its name, or nothing has it.
+//! A read that hits corruption fails and records the file here, so that it can be verified in full
+//! and replaced. The entry is cleared when the file is replaced or removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,53 +10,56 @@ use parking_lot::Mutex;
 
 use crate::Error;
 
-/// Damaged files that are remembered; of one more the next read takes note again once there is room.
+/// Maximum number of tracked files. Further files are recorded by a later read, once there is
+/// space.
 const MAX_FILES: usize = 1_000;
 
-/// The damaged files of one shard.
+/// The corrupt files of one shard.
 #[derive(Debug, Default)]
-pub(crate) struct Damage {
-    /// Whether each was read whole since and is damaged indeed, by path below the shard's folder.
+pub(crate) struct CorruptionTracker {
+    /// By path relative to the shard directory: whether a full verification has confirmed the
+    /// corruption.
     files: Mutex<BTreeMap<String, bool>>,
-    /// Whether whole ones are expected to take their places.
+    /// Whether corrupt files are expected to be replaced with intact copies.
     repairs_expected: AtomicBool,
 }
 
-impl Damage {
-    /// Takes note of damage that a reader of the file has met; the error to give to whoever reads.
-    pub(crate) fn met(&self, path: &str, error: Error) -> Error {
-        let Error::Corrupt { path: full, at, what } = error else { return error };
+impl CorruptionTracker {
+    /// Records the file if `error` is a corruption error. Returns the error to report to the
+    /// reader.
+    pub(crate) fn record_error(&self, path: &str, error: Error) -> Error {
+        let Error::Corrupt { path: full_path, offset, reason } = error else { return error };
         let mut files = self.files.lock();
         if files.len() < MAX_FILES && !files.contains_key(path) {
             files.insert(path.to_owned(), false);
         }
         match self.repairs_expected.load(Ordering::Relaxed) {
-            true => Error::Repairing { path: full, at, what },
-            false => Error::Corrupt { path: full, at, what },
+            true => Error::Repairing { path: full_path, offset, reason },
+            false => Error::Corrupt { path: full_path, offset, reason },
         }
     }
 
-    /// The file was read whole and is damaged indeed.
+    /// Marks the corruption as confirmed by a full verification.
     pub(crate) fn confirm(&self, path: &str) {
         if let Some(confirmed) = self.files.lock().get_mut(path) {
             *confirmed = true;
         }
     }
 
-    pub(crate) fn forget(&self, path: &str) {
+    pub(crate) fn remove(&self, path: &str) {
         self.files.lock().remove(path);
     }
 
-    pub(crate) fn expect_repairs(&self, expected: bool) {
+    pub(crate) fn set_repairs_expected(&self, expected: bool) {
         self.repairs_expected.store(expected, Ordering::Relaxed);
     }
 
-    /// The files, and whether each was read whole since.
+    /// Returns the tracked files and whether each is confirmed.
     pub(crate) fn files(&self) -> BTreeMap<String, bool> {
         self.files.lock().clone()
     }
 
-    pub(crate) fn has(&self, path: &str) -> bool {
+    pub(crate) fn contains(&self, path: &str) -> bool {
         self.files.lock().contains_key(path)
     }
 

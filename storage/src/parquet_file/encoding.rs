@@ -1,8 +1,9 @@
-//! How the columns of a new file are encoded: cheaply by rule when a memtable is flushed, by trial when files are compacted.
+//! Column encoding selection: fixed rules for flushes, sampling for compactions.
 //!
-//! A flush is on the way of sustained writing and its files live for minutes, so it takes what encodes fastest. A
-//! compacted file lives for long and is read often: each column's first rows are encoded in every way that suits its type,
-//! compressed, and the smallest wins. Sizes and costs as measured: `docs/file-formats.md`.
+//! Flushes limit sustained write throughput and their files live for minutes, so they use the
+//! fastest encodings. Compacted files are long-lived and read often, so the first rows of each
+//! column are encoded and compressed with every suitable encoding, and the smallest result wins.
+//! See `docs/file-formats.md` for measurements.
 
 use std::io;
 use std::sync::Arc;
@@ -19,89 +20,100 @@ use parquet::file::properties::{EnabledStatistics, WriterProperties, WriterPrope
 use parquet::file::writer::SerializedFileWriter;
 use parquet::schema::types::ColumnPath;
 
-use crate::merge::whole_layout;
+use crate::merge::full_layout;
 use crate::scan::ScanColumn;
 
-/// Rows of a row group: the unit that is buffered while a file is written.
+/// Maximum rows per row group, the unit buffered while a file is written.
 pub(crate) const ROW_GROUP_ROWS: usize = 128 * 1024;
-/// Rows of a page: the unit that a query reads, checks and decodes.
+/// Maximum rows per page, the unit that a query reads, verifies and decodes.
 pub(super) const PAGE_ROWS: usize = 16 * 1024;
-/// Rows on which encodings are tried: one page tells floats that walk from floats that repeat.
-pub(crate) const TRIAL_ROWS: usize = PAGE_ROWS;
+/// Rows sampled to choose encodings. One page is enough to distinguish drifting floats from
+/// repeating ones.
+pub(crate) const SAMPLE_ROWS: usize = PAGE_ROWS;
 
-/// What a file is written for.
+/// The trade-off between encoding speed and file size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Effort {
-    /// For a flush: the least work.
-    Cheap,
-    /// For a compaction: the fewest bytes.
-    Rich,
+pub enum EncodingProfile {
+    /// Minimizes CPU time. Used by flushes.
+    Fast,
+    /// Minimizes file size. Used by compactions.
+    Compact,
 }
 
-/// How one column is encoded.
+/// The encoding of one column.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Choice {
-    /// A dictionary and indexes into it, plain where the dictionary grows too large.
+pub(crate) enum ColumnEncoding {
+    /// Dictionary encoding, falling back to plain if the dictionary grows too large.
     Dictionary,
-    /// This encoding.
-    Plain(Encoding),
+    /// The given encoding, without a dictionary.
+    NonDictionary(Encoding),
 }
 
-const PLAIN: Choice = Choice::Plain(Encoding::PLAIN);
-const DELTA: Choice = Choice::Plain(Encoding::DELTA_BINARY_PACKED);
+const PLAIN: ColumnEncoding = ColumnEncoding::NonDictionary(Encoding::PLAIN);
+const DELTA: ColumnEncoding = ColumnEncoding::NonDictionary(Encoding::DELTA_BINARY_PACKED);
 
-/// What a column is to the choice of its encoding; `None` is time.
-pub(super) type Kind = Option<ColumnKind>;
+/// The kind of a column; `None` is the time column.
+pub(super) type EncodingKind = Option<ColumnKind>;
 
-/// The choice that costs least.
-fn cheap(kind: Kind) -> Choice {
+/// Returns the fastest encoding for a column.
+fn fastest_encoding(kind: EncodingKind) -> ColumnEncoding {
     match kind {
-        Some(ColumnKind::Tag { .. }) => Choice::Dictionary,
+        Some(ColumnKind::Tag { .. }) => ColumnEncoding::Dictionary,
         None | Some(ColumnKind::Field(ColumnType::I64 | ColumnType::U64)) => DELTA,
         Some(ColumnKind::Field(_)) => PLAIN,
     }
 }
 
-/// The choices worth a trial; the first wins a tie.
-fn candidates(kind: Kind) -> &'static [Choice] {
+/// Returns the encodings worth sampling. The first wins a tie.
+fn candidates(kind: EncodingKind) -> &'static [ColumnEncoding] {
     match kind {
-        None => &[DELTA, Choice::Dictionary],
-        Some(ColumnKind::Tag { .. }) => &[Choice::Dictionary],
-        Some(ColumnKind::Field(ColumnType::F64)) => &[PLAIN, Choice::Dictionary, Choice::Plain(Encoding::BYTE_STREAM_SPLIT)],
-        Some(ColumnKind::Field(ColumnType::I64 | ColumnType::U64)) => &[DELTA, Choice::Dictionary, PLAIN],
+        None => &[DELTA, ColumnEncoding::Dictionary],
+        Some(ColumnKind::Tag { .. }) => &[ColumnEncoding::Dictionary],
+        Some(ColumnKind::Field(ColumnType::F64)) => {
+            &[PLAIN, ColumnEncoding::Dictionary, ColumnEncoding::NonDictionary(Encoding::BYTE_STREAM_SPLIT)]
+        }
+        Some(ColumnKind::Field(ColumnType::I64 | ColumnType::U64)) => &[DELTA, ColumnEncoding::Dictionary, PLAIN],
         Some(ColumnKind::Field(ColumnType::Bool)) => &[PLAIN],
-        Some(ColumnKind::Field(ColumnType::Str)) => &[Choice::Dictionary, Choice::Plain(Encoding::DELTA_LENGTH_BYTE_ARRAY), PLAIN],
+        Some(ColumnKind::Field(ColumnType::Str)) => {
+            &[ColumnEncoding::Dictionary, ColumnEncoding::NonDictionary(Encoding::DELTA_LENGTH_BYTE_ARRAY), PLAIN]
+        }
     }
 }
 
-/// How a column's pages are compressed.
-pub(super) fn compression(effort: Effort, kind: Kind) -> Compression {
-    match (effort, kind) {
-        // Numbers of a file that lives for minutes: compressing them cost a third of the flush and halved what is written.
-        (Effort::Cheap, Some(ColumnKind::Field(ColumnType::Str))) => Compression::LZ4_RAW,
-        (Effort::Cheap, _) => Compression::UNCOMPRESSED,
-        // Level 3 saves 3 % of a fleet's bytes over level 1 and costs a quarter more CPU for the whole compaction.
-        (Effort::Rich, _) => Compression::ZSTD(ZstdLevel::try_new(1).expect("zstd has a level 1")),
+/// Returns the page compression for a column.
+pub(super) fn compression(profile: EncodingProfile, kind: EncodingKind) -> Compression {
+    match (profile, kind) {
+        // Flushed files live for minutes. Compressing their numeric columns halved the bytes
+        // written, but cost a third of the flush time.
+        (EncodingProfile::Fast, Some(ColumnKind::Field(ColumnType::Str))) => Compression::LZ4_RAW,
+        (EncodingProfile::Fast, _) => Compression::UNCOMPRESSED,
+        // On fleet data, level 3 is 3% smaller than level 1 but makes compaction use 25% more CPU.
+        (EncodingProfile::Compact, _) => Compression::ZSTD(ZstdLevel::try_new(1).expect("1 is a valid zstd level")),
     }
 }
 
-fn kinds(table: &TableSchema) -> Vec<Kind> {
+fn column_kinds(table: &TableSchema) -> Vec<EncodingKind> {
     let kind = |column| match column {
         ScanColumn::Time => None,
         ScanColumn::Column(id) => table.column_by_id(id).map(|column| column.kind),
     };
-    whole_layout(table).into_iter().map(kind).collect()
+    full_layout(table).into_iter().map(kind).collect()
 }
 
-/// The choice for each column by rule.
-pub(crate) fn by_rule(table: &TableSchema) -> Vec<Choice> {
-    kinds(table).into_iter().map(cheap).collect()
+/// Returns the fastest encoding for each column.
+pub(crate) fn default_encodings(table: &TableSchema) -> Vec<ColumnEncoding> {
+    column_kinds(table).into_iter().map(fastest_encoding).collect()
 }
 
-/// The choice for each column by trial on `columns`, the first rows of the file.
-pub(crate) fn by_trial(table: &TableSchema, schema: &Schema, columns: &[Vec<ArrayRef>]) -> Result<Vec<Choice>, ParquetError> {
+/// Returns the smallest encoding for each column, measured on `columns`, the first rows of the
+/// file.
+pub(crate) fn choose_by_sampling(
+    table: &TableSchema,
+    schema: &Schema,
+    columns: &[Vec<ArrayRef>],
+) -> Result<Vec<ColumnEncoding>, ParquetError> {
     let mut chosen = Vec::with_capacity(columns.len());
-    for ((kind, field), arrays) in kinds(table).into_iter().zip(schema.fields()).zip(columns) {
+    for ((kind, field), arrays) in column_kinds(table).into_iter().zip(schema.fields()).zip(columns) {
         let candidates = candidates(kind);
         let mut best = (u64::MAX, candidates[0]);
         if candidates.len() > 1 {
@@ -117,13 +129,13 @@ pub(crate) fn by_trial(table: &TableSchema, schema: &Schema, columns: &[Vec<Arra
     Ok(chosen)
 }
 
-fn encoded_size(field: &Arc<Field>, kind: Kind, arrays: &[ArrayRef], choice: Choice) -> Result<u64, ParquetError> {
+fn encoded_size(field: &Arc<Field>, kind: EncodingKind, arrays: &[ArrayRef], choice: ColumnEncoding) -> Result<u64, ParquetError> {
     let schema = Arc::new(Schema::new(vec![field.clone()]));
     let builder = WriterProperties::builder()
-        .set_compression(compression(Effort::Rich, kind))
+        .set_compression(compression(EncodingProfile::Compact, kind))
         .set_data_page_row_count_limit(PAGE_ROWS)
         .set_statistics_enabled(EnabledStatistics::None);
-    let properties = Arc::new(with_choice(builder, field, choice).build());
+    let properties = Arc::new(with_encoding(builder, field, choice).build());
     let parquet_schema = ArrowSchemaConverter::new().convert(&schema)?;
     let writer = SerializedFileWriter::new(io::sink(), parquet_schema.root_schema_ptr(), properties)?;
     let factory = ArrowRowGroupWriterFactory::new(&writer, schema);
@@ -136,17 +148,25 @@ fn encoded_size(field: &Arc<Field>, kind: Kind, arrays: &[ArrayRef], choice: Cho
     Ok(column.close()?.close().bytes_written)
 }
 
-fn with_choice(builder: WriterPropertiesBuilder, field: &Field, choice: Choice) -> WriterPropertiesBuilder {
+fn with_encoding(builder: WriterPropertiesBuilder, field: &Field, choice: ColumnEncoding) -> WriterPropertiesBuilder {
     let path = ColumnPath::new(vec![field.name().clone()]);
     match choice {
-        Choice::Dictionary => builder.set_column_dictionary_enabled(path, true),
-        Choice::Plain(encoding) => builder.set_column_dictionary_enabled(path.clone(), false).set_column_encoding(path, encoding),
+        ColumnEncoding::Dictionary => builder.set_column_dictionary_enabled(path, true),
+        ColumnEncoding::NonDictionary(encoding) => {
+            builder.set_column_dictionary_enabled(path.clone(), false).set_column_encoding(path, encoding)
+        }
     }
 }
 
-/// The properties of a file with these choices.
-pub(crate) fn properties(table: &TableSchema, schema: &Schema, choices: &[Choice], effort: Effort) -> WriterProperties {
-    // Rows are sorted by tags in key order, then time; time is the first column, tags follow in key order.
+/// Returns the writer properties for a file with the given encodings.
+pub(crate) fn writer_properties(
+    table: &TableSchema,
+    schema: &Schema,
+    encodings: &[ColumnEncoding],
+    profile: EncodingProfile,
+) -> WriterProperties {
+    // Rows are sorted by tags in key order, then time; time is the first column, tags follow in key
+    // order.
     let tags = table.tags().len() as i32;
     let sorting = (1..=tags).chain([0]).map(|column_idx| SortingColumn { column_idx, descending: false, nulls_first: true });
     let mut builder = WriterProperties::builder()
@@ -157,15 +177,16 @@ pub(crate) fn properties(table: &TableSchema, schema: &Schema, choices: &[Choice
         .set_statistics_enabled(EnabledStatistics::Page)
         .set_write_page_header_statistics(false)
         .set_sorting_columns(Some(sorting.collect()));
-    for ((field, kind), &choice) in schema.fields().iter().zip(kinds(table)).zip(choices) {
-        debug_assert!(!matches!(field.data_type(), DataType::Struct(_)), "a column is a leaf");
-        builder = with_choice(builder, field, choice);
+    for ((field, kind), &choice) in schema.fields().iter().zip(column_kinds(table)).zip(encodings) {
+        debug_assert!(!matches!(field.data_type(), DataType::Struct(_)), "columns are never nested");
+        builder = with_encoding(builder, field, choice);
         let path = ColumnPath::new(vec![field.name().clone()]);
         if kind == Some(ColumnKind::Field(ColumnType::Str)) {
-            // Of some texts the library finds no short upper bound, and would put a megabyte into the footer for each page.
+            // For some strings the library finds no short upper bound, and page statistics would
+            // add a megabyte per page to the footer.
             builder = builder.set_column_statistics_enabled(path.clone(), EnabledStatistics::Chunk);
         }
-        builder = builder.set_column_compression(path, compression(effort, kind));
+        builder = builder.set_column_compression(path, compression(profile, kind));
     }
     builder.build()
 }

@@ -1,11 +1,12 @@
-//! Files that left the manifest and wait to be removed.
+//! Deferred deletion of files that were removed from the manifest.
 //!
-//! A compaction's inputs go as soon as no view reads them. What retention or DROP TABLE took out stays on disk for a day,
-//! so that a mistake can be undone by hand; it is no backup. Where the disk is short of room it stays for an hour: there it
-//! keeps new rows out.
+//! Compaction inputs are deleted as soon as no read view uses them. Files removed by retention or
+//! `DROP TABLE` stay on disk for a day, so that an operator can undo a mistake by hand; this is not
+//! a backup. When disk space is low they stay for only an hour, because they would block new
+//! writes.
 //!
-//! Only the time that this replica has run counts, and no clock is asked that somebody can set. The next process is told
-//! whole hours, so files may stay longer, never shorter.
+//! Only this replica's uptime counts, measured with a monotonic clock. It is persisted in whole
+//! hours, so after a restart a file may stay longer, but never shorter.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,91 +15,99 @@ use std::time::{Duration, Instant};
 use crate::manifest::FileMeta;
 
 const HOUR: Duration = Duration::from_secs(3600);
-/// How long files stay that retention or DROP TABLE took out.
-pub(crate) const KEEP_DROPPED: Duration = HOUR.saturating_mul(24);
-/// The same where the disk is short of room.
-pub(crate) const KEEP_DROPPED_IF_SHORT: Duration = HOUR;
+/// Grace period for files removed by retention or `DROP TABLE`.
+pub(crate) const DROP_GRACE_PERIOD: Duration = HOUR.saturating_mul(24);
+/// The grace period when disk space is low.
+pub(crate) const LOW_SPACE_DROP_GRACE_PERIOD: Duration = HOUR;
 
-/// Files that left the manifest and wait to be removed. A file is pinned by whoever holds a clone of its `Arc`.
+/// Obsolete files awaiting deletion. Holding a clone of a file's `Arc` pins the file.
 #[derive(Debug, Default)]
-pub(crate) struct Leaving {
+pub(crate) struct FilePurger {
     compacted: Vec<Arc<FileMeta>>,
-    dropped: Vec<Dropped>,
-    /// When [`hours`](Leaving::hours) last gave something, or was first asked.
-    told: Option<Instant>,
+    dropped: Vec<DroppedFile>,
+    /// When [`hours_to_persist`](FilePurger::hours_to_persist) last returned a value, or was first
+    /// called.
+    last_reported: Option<Instant>,
 }
 
 #[derive(Debug)]
-struct Dropped {
+struct DroppedFile {
     path: String,
-    /// `None`: it was dropped before this process began, and nobody reads it.
+    /// `None` if the file was dropped before this process started, so it has no readers.
     file: Option<Arc<FileMeta>>,
     since: Instant,
-    /// How long it was kept by earlier processes.
-    before: Duration,
+    /// Time for which earlier processes retained the file.
+    previously_retained: Duration,
 }
 
-impl Dropped {
-    fn kept(&self, now: Instant) -> Duration {
-        self.before + now.saturating_duration_since(self.since)
+impl DroppedFile {
+    fn retained_for(&self, now: Instant) -> Duration {
+        self.previously_retained + now.saturating_duration_since(self.since)
     }
 }
 
-impl Leaving {
-    /// The file's rows are in other files now.
-    pub(crate) fn compacted(&mut self, file: Arc<FileMeta>) {
+impl FilePurger {
+    /// Adds a file whose rows are now in other files.
+    pub(crate) fn add_compacted(&mut self, file: Arc<FileMeta>) {
         self.compacted.push(file);
     }
 
-    /// The file's rows were dropped.
-    pub(crate) fn dropped(&mut self, file: Arc<FileMeta>) {
-        self.dropped.push(Dropped { path: file.path.clone(), file: Some(file), since: Instant::now(), before: Duration::ZERO });
+    /// Adds a file whose rows were dropped.
+    pub(crate) fn add_dropped(&mut self, file: Arc<FileMeta>) {
+        self.dropped.push(DroppedFile {
+            path: file.path.clone(),
+            file: Some(file),
+            since: Instant::now(),
+            previously_retained: Duration::ZERO,
+        });
     }
 
-    /// The file's rows were dropped before this process began, and it was kept for so many hours since.
-    pub(crate) fn dropped_before(&mut self, path: String, hours: u32) {
-        self.dropped.push(Dropped { path, file: None, since: Instant::now(), before: HOUR * hours });
+    /// Adds a file that was dropped before this process started and has been retained for `hours`
+    /// hours.
+    pub(crate) fn restore_dropped(&mut self, path: String, hours: u32) {
+        self.dropped.push(DroppedFile { path, file: None, since: Instant::now(), previously_retained: HOUR * hours });
     }
 
-    /// The file, if it waits.
+    /// Returns the file if it is awaiting deletion.
     pub(crate) fn find(&self, path: &str) -> Option<Arc<FileMeta>> {
         let dropped = self.dropped.iter().filter_map(|dropped| dropped.file.as_ref());
         self.compacted.iter().chain(dropped).find(|file| file.path == path).cloned()
     }
 
-    /// The path is in use again.
-    pub(crate) fn forget(&mut self, path: &str) {
+    /// Cancels the deletion of a path that is in use again.
+    pub(crate) fn cancel(&mut self, path: &str) {
         self.compacted.retain(|file| file.path != path);
         self.dropped.retain(|dropped| dropped.path != path);
     }
 
-    /// Gives, once, the paths of compacted files that nobody reads any more.
-    pub(crate) fn sweep_compacted(&mut self) -> Vec<String> {
+    /// Removes and returns the paths of compacted files that are no longer pinned.
+    pub(crate) fn take_compacted(&mut self) -> Vec<String> {
         self.compacted.extract_if(.., |file| Arc::strong_count(file) == 1).map(|file| file.path.clone()).collect()
     }
 
-    /// Gives, once, the paths of dropped files that can be removed now, if they are kept for so long, of those that may go.
-    pub(crate) fn sweep_dropped(&mut self, now: Instant, keep: Duration, may_go: impl Fn(&str) -> bool) -> Vec<String> {
-        let mut free = Vec::new();
+    /// Removes and returns the paths of dropped files that are unpinned, have been retained for
+    /// `grace_period`, and satisfy `can_delete`.
+    pub(crate) fn take_dropped(&mut self, now: Instant, grace_period: Duration, can_delete: impl Fn(&str) -> bool) -> Vec<String> {
+        let mut deletable = Vec::new();
         self.dropped.retain(|dropped| {
             let pinned = dropped.file.as_ref().is_some_and(|file| Arc::strong_count(file) > 1);
-            let stays = pinned || dropped.kept(now) < keep || !may_go(&dropped.path);
-            if !stays {
-                free.push(dropped.path.clone());
+            let should_keep = pinned || dropped.retained_for(now) < grace_period || !can_delete(&dropped.path);
+            if !should_keep {
+                deletable.push(dropped.path.clone());
             }
-            stays
+            should_keep
         });
-        free
+        deletable
     }
 
-    /// For the next process, once an hour: how many hours each dropped file was kept.
-    pub(crate) fn hours(&mut self, now: Instant) -> Option<BTreeMap<String, u32>> {
-        let told = *self.told.get_or_insert(now);
-        if self.dropped.is_empty() || now.saturating_duration_since(told) < HOUR {
+    /// Returns, at most once an hour, the hours for which each dropped file has been retained.
+    pub(crate) fn hours_to_persist(&mut self, now: Instant) -> Option<BTreeMap<String, u32>> {
+        let last_reported = *self.last_reported.get_or_insert(now);
+        if self.dropped.is_empty() || now.saturating_duration_since(last_reported) < HOUR {
             return None;
         }
-        self.told = Some(now);
-        let hours = |dropped: &Dropped| u32::try_from(dropped.kept(now).as_secs() / HOUR.as_secs()).unwrap_or(u32::MAX);
+        self.last_reported = Some(now);
+        let hours = |dropped: &DroppedFile| u32::try_from(dropped.retained_for(now).as_secs() / HOUR.as_secs()).unwrap_or(u32::MAX);
         Some(self.dropped.iter().map(|dropped| (dropped.path.clone(), hours(dropped))).collect())
     }
 }
@@ -110,40 +119,40 @@ mod tests {
 
     #[test]
     fn a_compacted_file_stays_while_it_is_pinned() {
-        let mut leaving = Leaving::default();
+        let mut purger = FilePurger::default();
         let pinned = Arc::new(file("a", 1, 1..=2));
         let view = pinned.clone();
-        leaving.compacted(pinned);
-        leaving.compacted(Arc::new(file("b", 1, 3..=4)));
-        assert_eq!(leaving.sweep_compacted(), [file("b", 1, 3..=4).path]);
+        purger.add_compacted(pinned);
+        purger.add_compacted(Arc::new(file("b", 1, 3..=4)));
+        assert_eq!(purger.take_compacted(), [file("b", 1, 3..=4).path]);
         drop(view);
-        assert_eq!(leaving.sweep_compacted(), [file("a", 1, 1..=2).path]);
-        assert!(leaving.sweep_compacted().is_empty());
+        assert_eq!(purger.take_compacted(), [file("a", 1, 1..=2).path]);
+        assert!(purger.take_compacted().is_empty());
     }
 
     #[test]
     fn a_dropped_file_stays_for_a_day() {
-        let (mut leaving, start) = (Leaving::default(), Instant::now());
-        leaving.dropped(Arc::new(file("a", 1, 1..=2)));
-        let sweep = |leaving: &mut Leaving, now| leaving.sweep_dropped(now, KEEP_DROPPED, |_| true);
-        assert!(sweep(&mut leaving, start + KEEP_DROPPED - HOUR).is_empty());
-        assert_eq!(sweep(&mut leaving, Instant::now() + KEEP_DROPPED).len(), 1);
-        assert!(sweep(&mut leaving, Instant::now() + KEEP_DROPPED).is_empty());
+        let (mut purger, start) = (FilePurger::default(), Instant::now());
+        purger.add_dropped(Arc::new(file("a", 1, 1..=2)));
+        let take_deletable = |purger: &mut FilePurger, now| purger.take_dropped(now, DROP_GRACE_PERIOD, |_| true);
+        assert!(take_deletable(&mut purger, start + DROP_GRACE_PERIOD - HOUR).is_empty());
+        assert_eq!(take_deletable(&mut purger, Instant::now() + DROP_GRACE_PERIOD).len(), 1);
+        assert!(take_deletable(&mut purger, Instant::now() + DROP_GRACE_PERIOD).is_empty());
     }
 
     #[test]
-    fn processes_that_end_before_a_day_is_over_keep_a_dropped_file_for_a_day_together() {
-        let (path, run) = ("a".to_owned(), HOUR * 10 + HOUR / 2);
+    fn grace_period_accumulates_across_restarts() {
+        let (path, uptime) = ("a".to_owned(), HOUR * 10 + HOUR / 2);
         let (mut hours, mut processes) = (0, 0);
         loop {
-            let (mut leaving, start) = (Leaving::default(), Instant::now());
-            leaving.dropped_before(path.clone(), hours);
-            assert_eq!(leaving.hours(start), None);
+            let (mut purger, start) = (FilePurger::default(), Instant::now());
+            purger.restore_dropped(path.clone(), hours);
+            assert_eq!(purger.hours_to_persist(start), None);
             processes += 1;
-            if !leaving.sweep_dropped(Instant::now() + run, KEEP_DROPPED, |_| true).is_empty() {
+            if !purger.take_dropped(Instant::now() + uptime, DROP_GRACE_PERIOD, |_| true).is_empty() {
                 break;
             }
-            hours = leaving.hours(Instant::now() + run).unwrap()[&path];
+            hours = purger.hours_to_persist(Instant::now() + uptime).unwrap()[&path];
         }
         assert_eq!((hours, processes), (20, 3));
     }

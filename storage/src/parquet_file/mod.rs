@@ -1,9 +1,11 @@
-//! The Parquet files of one shard: immutable, sorted, checked whenever they are read.
+//! The Parquet files of a shard. They are immutable and sorted, and are verified on every read.
 //!
-//! A file holds rows of one table and one day (or, under `late/`, of several days that had few rows), sorted by series key
-//! and time, each row identity once. Any Parquet reader can read it: columns are named as in SQL, time is
-//! `TIMESTAMP(NANOS)` without time zone, strings are plain `STRING`, a column has one type in all files. Its bytes are
-//! drawn in [`write`], [`names`] and [`pages`]. Which files count is the manifest's business, not this module's.
+//! A file holds the rows of one table for one day or, under `late/`, for several days with few
+//! rows. Rows are sorted by (series key, time) and deduplicated. Any Parquet reader can read the
+//! files: columns have their SQL names, time is `TIMESTAMP(NANOS)` without a time zone, strings are
+//! plain `STRING`, and a column has the same type in all files. The layout is documented in
+//! `writer`, [`path`] and `page_checksums`. The manifest, not this module, determines which files
+//! are live.
 
 mod damage;
 pub mod encoding;
@@ -27,290 +29,299 @@ use model::{ColumnId, ReplicaId};
 use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit};
 
-use crate::disk::Disk;
+use crate::disk::FileSystem;
 use crate::manifest::FileMeta;
-use crate::scan::{Rows, ScanRequest};
+use crate::scan::{BatchIter, ScanRequest};
 use crate::{Error, Result};
 
-use self::damage::Damage;
-use self::open_files::{Name, OpenFiles};
-pub use encoding::Effort;
+use self::damage::CorruptionTracker;
+use self::open_files::{FileCache, FileCacheKey};
+pub use encoding::EncodingProfile;
 pub use inspect::{ColumnReport, FileReport, inspect};
-pub(crate) use leaving::{KEEP_DROPPED, KEEP_DROPPED_IF_SHORT, Leaving};
-pub(crate) use read::unreadable;
-pub use read::{ParquetFile, damage_is_expected};
-pub(crate) use write::shorten_bounds;
-pub use write::{FileWriter, NewFile};
+pub(crate) use leaving::{DROP_GRACE_PERIOD, FilePurger, LOW_SPACE_DROP_GRACE_PERIOD};
+pub(crate) use read::read_error;
+pub use read::{ParquetFile, is_catching_decode_panics};
+pub(crate) use write::truncate_bounds;
+pub use write::{FileSpec, FileWriter};
 
-/// All shards together keep this part of the files open that the process may have: connections and logs need theirs, and a log that
-/// cannot open a file cannot go on.
-const SHARE_OF_HANDLES: usize = 4;
-/// Bytes of footers and indexes that all shards together keep at most.
+/// The file cache may use `1 / FD_LIMIT_DIVISOR` of the process's file descriptors. Connections and
+/// WALs need the rest, and a WAL that cannot open a file cannot continue.
+const FD_LIMIT_DIVISOR: usize = 4;
+/// Maximum bytes of footers and indexes cached across all shards.
 const MAX_FOOTER_BYTES: usize = 256 << 20;
-/// The open files of all shards.
-static OPEN: LazyLock<Mutex<OpenFiles<ParquetFile>>> = LazyLock::new(|| Mutex::new(OpenFiles::new(most_open_files(), MAX_FOOTER_BYTES)));
-/// How many [`ParquetFiles`] there were so far.
-static OWNERS: AtomicU64 = AtomicU64::new(0);
+/// The file cache, shared by all shards.
+static FILE_CACHE: LazyLock<Mutex<FileCache<ParquetFile>>> =
+    LazyLock::new(|| Mutex::new(FileCache::new(max_open_files(), MAX_FOOTER_BYTES)));
+/// The next owner id for a [`ParquetFiles`].
+static NEXT_OWNER_ID: AtomicU64 = AtomicU64::new(0);
 
-/// The Parquet files of one replica of one shard.
+/// The Parquet files of one shard replica.
 #[derive(Debug)]
 pub struct ParquetFiles {
-    disk: Arc<dyn Disk>,
+    fs: Arc<dyn FileSystem>,
     dir: PathBuf,
     replica: ReplicaId,
-    next: AtomicU64,
-    /// By which its open files are told from those of others.
+    next_file_number: AtomicU64,
+    /// Identifies this instance's entries in the file cache.
     owner: u64,
-    damage: Damage,
-    /// Held while a folder is made and gets its first file, and while an empty one is removed.
-    folders: Mutex<()>,
+    corruption: CorruptionTracker,
+    /// Held while creating a directory and its first file, and while removing an empty directory.
+    dir_lock: Mutex<()>,
     closing: Arc<AtomicBool>,
 }
 
 impl ParquetFiles {
-    /// The files below a shard's folder.
-    pub fn new(disk: Arc<dyn Disk>, dir: PathBuf, replica: ReplicaId) -> Arc<ParquetFiles> {
-        // Not the numbers of an earlier process, whose files may be known under their names elsewhere. Without chance they
-        // are still names that are free here.
-        let first = disk.nonce().unwrap_or_default() & u64::from(u32::MAX);
-        let owner = OWNERS.fetch_add(1, Ordering::Relaxed);
+    /// Creates a handle for the files under the shard directory `dir`.
+    pub fn new(fs: Arc<dyn FileSystem>, dir: PathBuf, replica: ReplicaId) -> Arc<ParquetFiles> {
+        // Start at a random file number, because other replicas may know the files of an earlier
+        // process by name. If the RNG fails, names are still unique locally.
+        let first = fs.nonce().unwrap_or_default() & u64::from(u32::MAX);
+        let owner = NEXT_OWNER_ID.fetch_add(1, Ordering::Relaxed);
         Arc::new(ParquetFiles {
-            disk,
+            fs,
             dir,
             replica,
-            next: AtomicU64::new(first),
+            next_file_number: AtomicU64::new(first),
             owner,
-            damage: Damage::default(),
-            folders: Mutex::default(),
+            corruption: CorruptionTracker::default(),
+            dir_lock: Mutex::default(),
             closing: Arc::default(),
         })
     }
 
-    /// The shard's folder.
+    /// Returns the shard directory.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// The replica whose files these are.
+    /// Returns the replica that owns the files.
     pub fn replica(&self) -> ReplicaId {
         self.replica
     }
 
-    /// As [`Shard::closing`](crate::Shard::closing).
+    /// See [`Shard::closing`](crate::Shard::closing).
     pub(crate) fn closing(&self) -> &Arc<AtomicBool> {
         &self.closing
     }
 
-    fn next_number(&self) -> u64 {
-        self.next.fetch_add(1, Ordering::Relaxed)
+    fn allocate_file_number(&self) -> u64 {
+        self.next_file_number.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Begins a new file.
-    pub fn create(self: &Arc<Self>, new: NewFile) -> Result<FileWriter> {
-        let _folders = self.folders.lock();
-        FileWriter::create(self, new)
+    /// Starts writing a new file.
+    pub fn create(self: &Arc<Self>, spec: FileSpec) -> Result<FileWriter> {
+        let _guard = self.dir_lock.lock();
+        FileWriter::create(self, spec)
     }
 
-    /// Opens a file that the manifest names; an open one is shared.
+    /// Opens a file listed in the manifest, or returns it from the cache.
     pub fn open(&self, meta: &FileMeta) -> Result<Arc<ParquetFile>> {
-        let name = self.name(&meta.path);
-        if let Some(file) = OPEN.lock().get(&name) {
+        let key = self.cache_key(&meta.path);
+        if let Some(file) = FILE_CACHE.lock().get(&key) {
             return Ok(file);
         }
-        // Not under the lock: a slow disk must not hold up scans of files that are open. Two scans may open one file
-        // twice; the second replaces the first.
-        let mut file = ParquetFile::open(&*self.disk, self.dir.join(&meta.path), meta)?;
-        file.disk = Some(self.disk.clone());
+        // Open without holding the lock, so that a slow disk does not block scans of cached files.
+        // Two scans may open the same file; the second replaces the first.
+        let mut file = ParquetFile::open(&*self.fs, self.dir.join(&meta.path), meta)?;
+        file.fs = Some(self.fs.clone());
         let file = Arc::new(file);
         let bytes = file.memory_bytes();
-        let closed = OPEN.lock().insert(name, file.clone(), bytes);
-        // A merge of many files would hold them all, and leave none for connections and logs.
-        closed.iter().for_each(|file| file.give_handle_back());
+        let evicted = FILE_CACHE.lock().insert(key, file.clone(), bytes);
+        // Close the descriptors of evicted files even if they are still being read. A merge of many
+        // files would otherwise leave none for connections and WALs.
+        evicted.iter().for_each(|file| file.release_handle());
         Ok(file)
     }
 
-    fn name(&self, path: &str) -> Name {
+    fn cache_key(&self, path: &str) -> FileCacheKey {
         (self.owner, path.into())
     }
 
-    /// The next to come opens it anew.
-    fn forget(&self, path: &str) {
-        let name = self.name(path);
-        let closed = OPEN.lock().forget(&name);
-        drop(closed);
+    /// Evicts a file from the cache, so that the next reader reopens it.
+    fn evict(&self, path: &str) {
+        let key = self.cache_key(path);
+        let evicted = FILE_CACHE.lock().remove(&key);
+        drop(evicted);
     }
 
-    /// The rows that a request wants of a file that the manifest names. Damage that is met on the way is taken note of.
-    pub(crate) fn scan(self: &Arc<Self>, meta: &FileMeta, request: &ScanRequest) -> Result<Rows> {
-        let rows = self.open(meta).and_then(|file| file.scan(request)).map_err(|error| self.damage.met(&meta.path, error))?;
+    /// Scans a file listed in the manifest. Records any corruption it encounters.
+    pub(crate) fn scan(self: &Arc<Self>, meta: &FileMeta, request: &ScanRequest) -> Result<BatchIter> {
+        let rows = self.open(meta).and_then(|file| file.scan(request)).map_err(|error| self.corruption.record_error(&meta.path, error))?;
         let (files, path) = (self.clone(), meta.path.clone());
-        Ok(Box::new(rows.map(move |batch| batch.map_err(|error| files.damage.met(&path, error)))))
+        Ok(Box::new(rows.map(move |batch| batch.map_err(|error| files.corruption.record_error(&path, error)))))
     }
 
-    /// The tags and fields of which any of these files may have a value. Damage is taken note of.
+    /// Returns the tags and fields that may be non-null in any of `files`. Records any corruption
+    /// it encounters.
     pub(crate) fn columns(&self, files: &[FileMeta]) -> Result<BTreeSet<ColumnId>> {
         let mut columns = BTreeSet::new();
         for meta in files {
-            columns.extend(self.open(meta).map_err(|error| self.damage.met(&meta.path, error))?.columns());
+            columns.extend(self.open(meta).map_err(|error| self.corruption.record_error(&meta.path, error))?.columns());
         }
         Ok(columns)
     }
 
-    /// What was found damaged.
-    pub(crate) fn damage(&self) -> &Damage {
-        &self.damage
+    /// Returns the tracker of corrupt files.
+    pub(crate) fn corruption(&self) -> &CorruptionTracker {
+        &self.corruption
     }
 
-    /// Reads a file whole that was found damaged. One that is whole after all is opened anew by the next reader.
-    pub(crate) fn check_damage(&self, meta: &FileMeta) -> Result<()> {
-        let checked = self.verify(meta);
-        match &checked {
-            Ok(()) => self.made_whole(&meta.path),
-            Err(Error::Corrupt { .. }) => self.damage.confirm(&meta.path),
+    /// Fully verifies a file that was reported corrupt. If it is intact, clears the report, and the
+    /// next reader reopens it.
+    pub(crate) fn confirm_corruption(&self, meta: &FileMeta) -> Result<()> {
+        let result = self.verify(meta);
+        match &result {
+            Ok(()) => self.mark_intact(&meta.path),
+            Err(Error::Corrupt { .. }) => self.corruption.confirm(&meta.path),
             Err(_) => {}
         }
-        checked
+        result
     }
 
-    fn made_whole(&self, path: &str) {
-        self.forget(path);
-        self.damage.forget(path);
+    fn mark_intact(&self, path: &str) {
+        self.evict(path);
+        self.corruption.remove(path);
     }
 
-    pub(crate) fn disk(&self) -> &dyn Disk {
-        &*self.disk
+    pub(crate) fn fs(&self) -> &dyn FileSystem {
+        &*self.fs
     }
 
-    /// Checks length and tail of a file that may be the one that is meant.
+    /// Checks that the length and tail of the file on disk match `meta`.
     pub(crate) fn check_tail(&self, meta: &FileMeta) -> Result<()> {
-        ParquetFile::open(self.disk(), self.dir.join(&meta.path), meta).map(drop)
+        ParquetFile::open(self.fs(), self.dir.join(&meta.path), meta).map(drop)
     }
 
-    /// Reads back what is to become this file and lies at `path`, and compares every byte.
+    /// Fully verifies the temporary file at `path` against `meta`.
     pub(crate) fn verify_at(&self, path: &Path, meta: &FileMeta) -> Result<()> {
-        ParquetFile::open(self.disk(), path.to_owned(), meta)?.verify(meta)
+        ParquetFile::open(self.fs(), path.to_owned(), meta)?.verify(meta)
     }
 
-    /// Gives a verified file its name, durably. An open one by this name is opened anew.
+    /// Durably renames a verified file to its final path, and evicts any cached file with that
+    /// path.
     pub(crate) fn rename_into_place(&self, from: &Path, meta: &FileMeta) -> Result<()> {
         let path = self.dir.join(&meta.path);
-        let folder = path.parent().expect("a file lies in a folder");
-        // A name that a crash may forget is not renamed: the new one might be forgotten with it.
-        let before = from.parent().expect("a file lies in a folder");
-        self.disk.sync_dir(before).map_err(|e| Error::io("sync", before, e))?;
+        let dir = path.parent().expect("a file path has a parent");
+        // Make the source entry durable first. Otherwise a crash could lose the new name along with
+        // it.
+        let source_dir = from.parent().expect("a file path has a parent");
+        self.fs.sync_dir(source_dir).map_err(|e| Error::io("sync", source_dir, e))?;
         {
-            let _folders = self.folders.lock();
-            self.disk.create_dir_all(folder).map_err(|e| Error::io("create", folder, e))?;
-            self.disk.rename(from, &path).map_err(|e| Error::io("rename", from, e))?;
+            let _guard = self.dir_lock.lock();
+            self.fs.create_dir_all(dir).map_err(|e| Error::io("create", dir, e))?;
+            self.fs.rename(from, &path).map_err(|e| Error::io("rename", from, e))?;
         }
-        self.made_whole(&meta.path);
-        self.sync_folders([meta])
+        self.mark_intact(&meta.path);
+        self.sync_dirs([meta])
     }
 
-    /// Reads a file back and compares every byte with what the manifest says of it.
+    /// Reads an entire file and verifies it against its manifest entry.
     pub fn verify(&self, meta: &FileMeta) -> Result<()> {
-        verify(&*self.disk, &self.dir, meta)
+        verify(&*self.fs, &self.dir, meta)
     }
 
-    /// Makes the names of files durable, each folder once; before this no manifest may name them.
-    pub fn sync_folders<'a>(&self, files: impl IntoIterator<Item = &'a FileMeta>) -> Result<()> {
-        let mut folders = BTreeSet::new();
+    /// Syncs the directories that contain `files`, each once. Must be called before a manifest
+    /// references the files.
+    pub fn sync_dirs<'a>(&self, files: impl IntoIterator<Item = &'a FileMeta>) -> Result<()> {
+        let mut dirs = BTreeSet::new();
         for file in files {
             let path = self.dir.join(&file.path);
-            folders.extend(path.ancestors().skip(1).take_while(|p| p.starts_with(&self.dir)).map(Path::to_owned));
+            dirs.extend(path.ancestors().skip(1).take_while(|p| p.starts_with(&self.dir)).map(Path::to_owned));
         }
-        // Deepest first: a folder's name is durable once its parent is synced.
-        folders.iter().rev().try_for_each(|folder| self.disk.sync_dir(folder).map_err(|e| Error::io("sync", folder, e)))
+        // Deepest first: a directory is durable once its parent is synced.
+        dirs.iter().rev().try_for_each(|dir| self.fs.sync_dir(dir).map_err(|e| Error::io("sync", dir, e)))
     }
 
-    /// Removes files that nothing names any more, and folders that are empty then. One that cannot be removed is left to the next start's search for orphans.
+    /// Deletes unreferenced files and any directories that become empty. A file that cannot be
+    /// deleted is left to the orphan cleanup after the next start.
     pub fn remove<'a>(&self, paths: impl IntoIterator<Item = &'a str>) {
-        let mut folders = BTreeSet::new();
+        let mut dirs = BTreeSet::new();
         for relative in paths {
-            folders.extend(Path::new(relative).parent());
-            self.forget(relative);
-            self.damage.forget(relative);
+            dirs.extend(Path::new(relative).parent());
+            self.evict(relative);
+            self.corruption.remove(relative);
             let path = self.dir.join(relative);
-            match self.disk.remove(&path) {
+            match self.fs.remove(&path) {
                 Ok(()) => {}
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
-                Err(error) => tracing::warn!(path = %path.display(), %error, "could not remove a file that is not needed any more"),
+                Err(error) => tracing::warn!(path = %path.display(), %error, "could not remove obsolete file"),
             }
         }
-        // That of the day, of its table, of its database.
-        for day in folders {
-            day.ancestors().take(3).all(|folder| self.remove_if_empty(folder));
+        // The day, table and database directories.
+        for day in dirs {
+            day.ancestors().take(3).all(|dir| self.remove_if_empty(dir));
         }
     }
 
-    /// Whether it was removed.
-    fn remove_if_empty(&self, folder: &Path) -> bool {
+    /// Removes a directory if it is empty. Returns whether it was removed.
+    fn remove_if_empty(&self, dir: &Path) -> bool {
         use std::io::ErrorKind::{DirectoryNotEmpty, NotADirectory, NotFound};
-        let _folders = self.folders.lock();
-        let Err(error) = self.disk.remove_dir(&self.dir.join(folder)) else { return true };
+        let _guard = self.dir_lock.lock();
+        let Err(error) = self.fs.remove_dir(&self.dir.join(dir)) else { return true };
         if !matches!(error.kind(), DirectoryNotEmpty | NotADirectory | NotFound) {
-            tracing::warn!(folder = %folder.display(), %error, "could not remove an empty folder; the next start tries again");
+            tracing::warn!(folder = %dir.display(), %error, "could not remove empty directory; will retry at next start");
         }
         false
     }
 
-    /// Every Parquet file in the shard's folder, by path below it, whether the manifest names it or not.
+    /// Lists all Parquet files by path relative to the shard directory, whether or not the manifest
+    /// references them.
     pub fn list(&self) -> Result<Vec<String>> {
-        let mut found = Vec::new();
-        let databases = self.below(names::FOLDER)?;
-        for table in self.each_below(&databases)? {
-            for folder in self.below(&table)? {
-                found.extend(self.below(&folder)?.into_iter().filter(|path| path.ends_with(".parquet")));
+        let mut paths = Vec::new();
+        let databases = self.list_children(names::PARQUET_DIR)?;
+        for table in self.list_children_of_all(&databases)? {
+            for dir in self.list_children(&table)? {
+                paths.extend(self.list_children(&dir)?.into_iter().filter(|path| path.ends_with(".parquet")));
             }
         }
-        Ok(found)
+        Ok(paths)
     }
 
-    /// Removes the folders of days whose files have all left, and those above that have none any more.
-    pub(crate) fn remove_empty_folders(&self) -> Result<()> {
-        let databases = self.below(names::FOLDER)?;
-        let tables = self.each_below(&databases)?;
-        let days = self.each_below(&tables)?;
-        for folder in days.iter().chain(&tables).chain(&databases) {
-            self.remove_if_empty(Path::new(folder));
+    /// Removes empty day, table and database directories.
+    pub(crate) fn remove_empty_dirs(&self) -> Result<()> {
+        let databases = self.list_children(names::PARQUET_DIR)?;
+        let tables = self.list_children_of_all(&databases)?;
+        let days = self.list_children_of_all(&tables)?;
+        for dir in days.iter().chain(&tables).chain(&databases) {
+            self.remove_if_empty(Path::new(dir));
         }
         Ok(())
     }
 
-    fn each_below(&self, folders: &[String]) -> Result<Vec<String>> {
-        let mut all = Vec::new();
-        for folder in folders {
-            all.extend(self.below(folder)?);
+    fn list_children_of_all(&self, dirs: &[String]) -> Result<Vec<String>> {
+        let mut children = Vec::new();
+        for dir in dirs {
+            children.extend(self.list_children(dir)?);
         }
-        Ok(all)
+        Ok(children)
     }
 
-    fn below(&self, folder: &str) -> Result<Vec<String>> {
-        let path = self.dir.join(folder);
-        let names = match self.disk.list(&path) {
+    fn list_children(&self, dir: &str) -> Result<Vec<String>> {
+        let path = self.dir.join(dir);
+        let names = match self.fs.list(&path) {
             Ok(names) => names,
-            // A file that somebody or something left there.
+            // A stray file where a directory is expected.
             Err(error) if error.kind() == std::io::ErrorKind::NotADirectory => return Ok(Vec::new()),
             Err(error) => return Err(Error::io("list", &path, error)),
         };
         let names = names.iter().filter_map(|name| name.file_name()?.to_str());
-        Ok(names.map(|name| format!("{folder}/{name}")).collect())
+        Ok(names.map(|name| format!("{dir}/{name}")).collect())
     }
 }
 
 impl Drop for ParquetFiles {
     fn drop(&mut self) {
-        let closed = OPEN.lock().forget_all(self.owner);
-        drop(closed);
+        let evicted = FILE_CACHE.lock().remove_owner(self.owner);
+        drop(evicted);
     }
 }
 
-/// Reads a file below the shard's folder `dir` and compares every byte with what the manifest says of it.
-pub fn verify(disk: &dyn Disk, dir: &Path, meta: &FileMeta) -> Result<()> {
-    ParquetFile::open(disk, dir.join(&meta.path), meta)?.verify(meta)
+/// Reads an entire file under the shard directory `dir` and verifies it against its manifest entry.
+pub fn verify(fs: &dyn FileSystem, dir: &Path, meta: &FileMeta) -> Result<()> {
+    ParquetFile::open(fs, dir.join(&meta.path), meta)?.verify(meta)
 }
 
-/// Files that all shards together keep open at most.
-fn most_open_files() -> usize {
-    getrlimit(Resource::Nofile).current.map_or(usize::MAX, |limit| limit as usize / SHARE_OF_HANDLES)
+/// Returns the maximum number of files in the file cache.
+fn max_open_files() -> usize {
+    getrlimit(Resource::Nofile).current.map_or(usize::MAX, |limit| limit as usize / FD_LIMIT_DIVISOR)
 }

@@ -1,12 +1,13 @@
-//! Where a Parquet file lies and what it is called.
+//! Paths and names of Parquet files, relative to the shard directory.
 //!
 //! ```text
-//! <shard folder>/parquet/<database>/<table>/day=2026-11-23/<level>-<from>-<to>-<replica uuid>-<n>.parquet
-//! <shard folder>/parquet/<database>/<table>/late/<level>-<from>-<to>-<replica uuid>-<n>.parquet
+//! parquet/<database>/<table>/day=2026-11-23/<level>-<from>-<to>-<replica uuid>-<n>.parquet
+//! parquet/<database>/<table>/late/<level>-<from>-<to>-<replica uuid>-<n>.parquet
 //! ```
 //!
-//! The name says whose file it is and which log indexes it covers, so that two replicas, or one replica twice, never
-//! write the same name with different rows. The manifest alone decides which files count; nothing is read out of names.
+//! The name includes the writing replica and the covered log indexes, so no two files with
+//! different rows get the same name. Only the manifest determines which files are live; no metadata
+//! is derived from names.
 
 use std::path::Path;
 
@@ -15,14 +16,16 @@ use model::{LogIndex, ReplicaId};
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// The folder below a shard's folder that holds its Parquet files.
-pub(crate) const FOLDER: &str = "parquet";
+/// The subdirectory of the shard directory that contains the Parquet files.
+pub(crate) const PARQUET_DIR: &str = "parquet";
 
-/// Bytes that one name may have in a path: with the longest suffix it stays below the 255 of common file systems.
+/// Maximum length of an encoded name. With the hash suffix it stays below the 255-byte limit of
+/// common file systems.
 const MAX_ENCODED_BYTES: usize = 200;
 
-/// A database's or table's name as a folder's name: bytes outside `A-Za-z0-9_-` as `%XX`. A name that would be too long
-/// is cut and gets `~` and its hash, which no encoded name contains.
+/// Encodes a database or table name as a directory name. Bytes outside `A-Za-z0-9_-` become `%XX`.
+/// An overlong name is truncated and suffixed with `~` and its hash; `~` occurs in no other encoded
+/// name.
 fn encode_name(name: &str) -> String {
     let mut encoded = String::with_capacity(name.len());
     for byte in name.bytes() {
@@ -30,7 +33,7 @@ fn encode_name(name: &str) -> String {
             b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' | b'_' | b'-' => encoded.push(char::from(byte)),
             _ => {
                 use std::fmt::Write;
-                write!(encoded, "%{byte:02X}").expect("a string takes everything");
+                write!(encoded, "%{byte:02X}").expect("writing to a String cannot fail");
             }
         }
     }
@@ -42,29 +45,30 @@ fn encode_name(name: &str) -> String {
     encoded
 }
 
-/// The folder of a partition below the shard's folder; `None` is `late/`.
-pub fn folder(database: &str, table: &str, day: Option<i32>) -> String {
-    let base = format!("{FOLDER}/{}/{}", encode_name(database), encode_name(table));
+/// Returns a partition's directory relative to the shard directory. A `day` of `None` selects
+/// `late/`.
+pub fn partition_dir(database: &str, table: &str, day: Option<i32>) -> String {
+    let base = format!("{PARQUET_DIR}/{}/{}", encode_name(database), encode_name(table));
     match day {
-        Some(day) => format!("{base}/day={}", day_name(day)),
+        Some(day) => format!("{base}/day={}", format_day(day)),
         None => format!("{base}/late"),
     }
 }
 
-/// The day as `YYYY-MM-DD`.
-fn day_name(day: i32) -> String {
+/// Formats a day as `YYYY-MM-DD`.
+fn format_day(day: i32) -> String {
     match DateTime::from_timestamp(i64::from(day) * 86_400, 0) {
         Some(date) => date.format("%Y-%m-%d").to_string(),
         None => day.to_string(),
     }
 }
 
-/// The name of a file in its folder.
+/// Returns the name of a file within its partition directory.
 pub fn file_name(level: u8, from: LogIndex, to: LogIndex, replica: ReplicaId, n: u64) -> String {
     format!("{level}-{from}-{to}-{}-{n}.parquet", Uuid::from_u128(replica.0).simple())
 }
 
-/// Whether a file is called as ours are.
+/// Returns whether the file name follows the pattern of [`file_name`].
 pub(crate) fn is_file_name(path: &Path) -> bool {
     let name = path.file_name().and_then(|name| name.to_str()?.strip_suffix(".parquet")).unwrap_or_default();
     let parts: Vec<&str> = name.split('-').collect();
@@ -92,21 +96,21 @@ mod tests {
         for cut in 0..4 {
             let name = format!("{}{}", "a".repeat(196 + cut), "ü".repeat(20));
             let encoded = encode_name(&name);
-            let head = encoded.split('~').next().unwrap();
-            assert!(head.rfind('%').is_none_or(|p| p + 3 <= head.len()), "{encoded}");
+            let prefix = encoded.split('~').next().unwrap();
+            assert!(prefix.rfind('%').is_none_or(|p| p + 3 <= prefix.len()), "{encoded}");
         }
     }
 
     #[test]
     fn days_are_calendar_days() {
-        assert_eq!(folder("default", "phone", Some(0)), "parquet/default/phone/day=1970-01-01");
-        assert_eq!(folder("default", "phone", Some(-1)), "parquet/default/phone/day=1969-12-31");
-        assert_eq!(folder("default", "phone", Some(20_780)), "parquet/default/phone/day=2026-11-23");
-        assert_eq!(folder("default", "phone", None), "parquet/default/phone/late");
+        assert_eq!(partition_dir("default", "phone", Some(0)), "parquet/default/phone/day=1970-01-01");
+        assert_eq!(partition_dir("default", "phone", Some(-1)), "parquet/default/phone/day=1969-12-31");
+        assert_eq!(partition_dir("default", "phone", Some(20_780)), "parquet/default/phone/day=2026-11-23");
+        assert_eq!(partition_dir("default", "phone", None), "parquet/default/phone/late");
     }
 
     #[test]
-    fn a_file_name_tells_level_span_and_writer() {
+    fn file_name_contains_level_index_range_and_replica() {
         let name = file_name(1, LogIndex(7), LogIndex(90), ReplicaId(0xabc), 3);
         assert_eq!(name, "1-7-90-00000000000000000000000000000abc-3.parquet");
         assert!(is_file_name(&Path::new("day=2026-11-23").join(name)));

@@ -1,14 +1,17 @@
-//! A checksum for every page of a Parquet file.
+//! Per-page checksums of a Parquet file.
 //!
-//! Parquet's own page checksums are optional and the library does not write them, so each file carries a table of them
-//! between its last row group and its page indexes, where other readers skip it. The footer's key `alluvium.pages` says at
-//! which byte it begins. Every page is checked each time it is read, so a query that needs three pages of a large file pays
-//! for three pages, and a flipped bit is an error with a place and never an answer.
+//! Parquet's own page checksums are optional and the library does not write them. Each file
+//! therefore has a checksum table between its last row group and its page indexes, which other
+//! readers skip. The footer key `alluvium.pages` holds the table's offset. A page is verified on
+//! every read, so a query pays only for the pages it reads, and a flipped bit yields an error with
+//! an offset instead of a wrong result.
 //!
 //! ```text
-//! table = | "ALLUPAGE" | format u32 | count u32 | page × count | xxh3-64 of everything before it u64 |
-//! page  = | offset u64 | length u32 | xxh3-64 u64 |      in order of offset, without gaps inside a row group; little-endian
+//! table = | "ALLUPAGE" | format u32 | count u32 | page × count | xxh3-64 of the above u64 |
+//! page  = | offset u64 | length u32 | xxh3-64 u64 |
 //! ```
+//!
+//! Integers are little-endian. Pages are sorted by offset and are contiguous within a row group.
 
 use std::path::Path;
 
@@ -16,88 +19,93 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::Error;
 
-/// Format number of the table, and so of the file around it: Parquet's own version says nothing about our part.
+/// Format version of the table, and thereby of the file. Parquet's own version does not cover our
+/// extension.
 const FORMAT: u32 = 1;
 const MAGIC: &[u8; 8] = b"ALLUPAGE";
-const PAGE_BYTES: usize = 20;
+const ENTRY_BYTES: usize = 20;
 const FRAME_BYTES: usize = 8 + 4 + 4 + 8;
 
-/// The key in the footer that says where the table begins.
-pub(crate) const KEY: &str = "alluvium.pages";
+/// The footer key that holds the table's offset.
+pub(crate) const FOOTER_KEY: &str = "alluvium.pages";
 
-/// One page's place and checksum.
+/// The location and checksum of one page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Page {
-    /// Its first byte in the file.
+pub(crate) struct PageChecksum {
+    /// Byte offset in the file.
     pub(crate) offset: u64,
-    /// Its bytes, header included.
+    /// Length in bytes, including the page header.
     pub(crate) len: u32,
-    /// xxh3-64 of them.
-    pub(crate) sum: u64,
+    /// xxh3-64 of those bytes.
+    pub(crate) checksum: u64,
 }
 
-impl Unreadable {
-    /// The error of a file whose table stands at `at`.
-    pub(crate) fn in_file(self, path: &Path, at: u64) -> Error {
+impl ChecksumTableError {
+    /// Converts to an [`Error`] for the table at `offset` in `path`.
+    pub(crate) fn into_error(self, path: &Path, offset: u64) -> Error {
         match self {
-            Unreadable::Damaged(what) => Error::Corrupt { path: path.to_owned(), at, what: what.to_owned() },
-            Unreadable::NewerFormat(found) => Error::NewerFormat { path: path.to_owned(), found, known: FORMAT },
+            ChecksumTableError::Corrupt(reason) => Error::Corrupt { path: path.to_owned(), offset, reason: reason.to_owned() },
+            ChecksumTableError::NewerFormat(found) => Error::NewerFormat { path: path.to_owned(), found, supported: FORMAT },
         }
     }
 }
 
-/// The table's bytes.
-pub(crate) fn encode(pages: &[Page]) -> Vec<u8> {
-    let mut out = Vec::with_capacity(FRAME_BYTES + pages.len() * PAGE_BYTES);
+/// Encodes the table.
+pub(crate) fn encode(pages: &[PageChecksum]) -> Vec<u8> {
+    let mut out = Vec::with_capacity(FRAME_BYTES + pages.len() * ENTRY_BYTES);
     out.extend_from_slice(MAGIC);
     out.extend_from_slice(&FORMAT.to_le_bytes());
     out.extend_from_slice(&(pages.len() as u32).to_le_bytes());
     for page in pages {
         out.extend_from_slice(&page.offset.to_le_bytes());
         out.extend_from_slice(&page.len.to_le_bytes());
-        out.extend_from_slice(&page.sum.to_le_bytes());
+        out.extend_from_slice(&page.checksum.to_le_bytes());
     }
-    let sum = xxh3_64(&out);
-    out.extend_from_slice(&sum.to_le_bytes());
+    let checksum = xxh3_64(&out);
+    out.extend_from_slice(&checksum.to_le_bytes());
     out
 }
 
-/// Why a table cannot be read.
+/// An error decoding the checksum table.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Unreadable {
-    /// What does not fit.
-    Damaged(&'static str),
-    /// Its format number.
+pub(crate) enum ChecksumTableError {
+    /// The table is corrupt, for the given reason.
+    Corrupt(&'static str),
+    /// The table has an unsupported format version.
     NewerFormat(u32),
 }
 
-/// Reads the table from the start of `bytes`.
-pub(crate) fn decode(bytes: &[u8]) -> Result<Vec<Page>, Unreadable> {
-    const CUT: Unreadable = Unreadable::Damaged("the table of page checksums is cut short");
-    let head = bytes.get(..16).ok_or(CUT)?;
-    if &head[..8] != MAGIC {
-        return Err(Unreadable::Damaged("the table of page checksums does not begin where the footer says"));
+/// Decodes the table at the start of `bytes`.
+pub(crate) fn decode(bytes: &[u8]) -> Result<Vec<PageChecksum>, ChecksumTableError> {
+    const TRUNCATED: ChecksumTableError = ChecksumTableError::Corrupt("truncated page checksum table");
+    let header = bytes.get(..16).ok_or(TRUNCATED)?;
+    if &header[..8] != MAGIC {
+        return Err(ChecksumTableError::Corrupt("no page checksum table at the offset given in the footer"));
     }
-    let format = u32_at(head, 8);
+    let format = u32_at(header, 8);
     if format != FORMAT {
-        return Err(Unreadable::NewerFormat(format));
+        return Err(ChecksumTableError::NewerFormat(format));
     }
-    let count = u32_at(head, 12) as usize;
-    let end = count.checked_mul(PAGE_BYTES).map(|n| n + 16).filter(|&n| n + 8 <= bytes.len());
-    let end = end.ok_or(CUT)?;
+    let count = u32_at(header, 12) as usize;
+    let end = count.checked_mul(ENTRY_BYTES).map(|n| n + 16).filter(|&n| n + 8 <= bytes.len());
+    let end = end.ok_or(TRUNCATED)?;
     if xxh3_64(&bytes[..end]) != u64_at(bytes, end) {
-        return Err(Unreadable::Damaged("the checksum of the table of page checksums does not match"));
+        return Err(ChecksumTableError::Corrupt("checksum mismatch in the page checksum table"));
     }
-    let page = |at: usize| Page { offset: u64_at(bytes, at), len: u32_at(bytes, at + 8), sum: u64_at(bytes, at + 12) };
-    Ok((0..count).map(|i| page(16 + i * PAGE_BYTES)).collect())
+    let page = |offset: usize| PageChecksum {
+        offset: u64_at(bytes, offset),
+        len: u32_at(bytes, offset + 8),
+        checksum: u64_at(bytes, offset + 12),
+    };
+    Ok((0..count).map(|i| page(16 + i * ENTRY_BYTES)).collect())
 }
 
-fn u32_at(bytes: &[u8], at: usize) -> u32 {
-    u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"))
+fn u32_at(bytes: &[u8], offset: usize) -> u32 {
+    u32::from_le_bytes(bytes[offset..offset + 4].try_into().expect("four bytes"))
 }
 
-fn u64_at(bytes: &[u8], at: usize) -> u64 {
-    u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"))
+fn u64_at(bytes: &[u8], offset: usize) -> u64 {
+    u64::from_le_bytes(bytes[offset..offset + 8].try_into().expect("eight bytes"))
 }
 
 #[cfg(test)]
@@ -105,14 +113,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_table_of_pages_comes_back_and_any_flipped_bit_is_noticed() {
-        let pages: Vec<Page> = (0..5).map(|i| Page { offset: 4 + i * 100, len: 100, sum: i * 77 }).collect();
+    fn table_round_trips_and_detects_every_bit_flip() {
+        let pages: Vec<PageChecksum> = (0..5).map(|i| PageChecksum { offset: 4 + i * 100, len: 100, checksum: i * 77 }).collect();
         let bytes = encode(&pages);
         assert_eq!(decode(&bytes), Ok(pages));
         for bit in 0..bytes.len() * 8 {
-            let mut damaged = bytes.clone();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            assert!(decode(&damaged).is_err(), "bit {bit}");
+            let mut corrupt = bytes.clone();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            assert!(decode(&corrupt).is_err(), "bit {bit}");
         }
         for len in 0..bytes.len() {
             assert!(decode(&bytes[..len]).is_err(), "{len} bytes");

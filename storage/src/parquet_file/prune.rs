@@ -1,8 +1,8 @@
-//! Decides which row groups and pages of a file a scan must read.
+//! Row group and page pruning, based on the statistics in the footer. Performs no I/O.
 //!
-//! From the footer's statistics alone. It may keep too many rows, which costs time; it never drops one that matches
-//! (`tests/files/reading.rs` compares with reading everything). Only time and tags prune: what a field says counts only
-//! after the merge (docs/rules.md#1). No IO here.
+//! Pruning is conservative: it may keep rows that do not match, but never drops one that does
+//! (`tests/files/reading.rs` compares it with a full scan). Only time and tags are used, because
+//! field predicates are valid only after the merge (docs/rules.md#1).
 
 use std::ops::{Range, RangeInclusive};
 
@@ -13,31 +13,32 @@ use parquet::file::statistics::Statistics;
 
 use crate::scan::TagFilter;
 
-/// What a scan wants, with columns as positions in the file.
+/// A scan's time and tag filters, with columns resolved to leaf indexes in the file.
 #[derive(Debug)]
-pub(crate) struct Wanted<'a> {
-    /// Rows outside are not wanted.
+pub(crate) struct PruningPredicate<'a> {
+    /// The time range to read.
     pub(crate) times: RangeInclusive<i64>,
-    /// Where time is.
+    /// Leaf index of the time column.
     pub(crate) time_leaf: usize,
-    /// Where each filtered tag is. Tags that the file lacks are settled before.
+    /// Leaf index and filter of each filtered tag. The caller resolves filters on tags that the
+    /// file does not have.
     pub(crate) tags: Vec<(usize, &'a TagFilter)>,
 }
 
-/// The row groups that may hold wanted rows.
-pub(crate) fn row_groups(meta: &ParquetMetaData, wanted: &Wanted<'_>) -> Vec<usize> {
-    (0..meta.num_row_groups()).filter(|&i| may_match(meta.row_group(i), wanted)).collect()
+/// Returns the row groups that may contain matching rows.
+pub(crate) fn prune_row_groups(meta: &ParquetMetaData, predicate: &PruningPredicate<'_>) -> Vec<usize> {
+    (0..meta.num_row_groups()).filter(|&i| may_match(meta.row_group(i), predicate)).collect()
 }
 
-fn may_match(group: &RowGroupMetaData, wanted: &Wanted<'_>) -> bool {
-    let time = match group.column(wanted.time_leaf).statistics() {
+fn may_match(group: &RowGroupMetaData, predicate: &PruningPredicate<'_>) -> bool {
+    let time = match group.column(predicate.time_leaf).statistics() {
         Some(Statistics::Int64(s)) => match (s.min_opt(), s.max_opt()) {
-            (Some(min), Some(max)) => min <= wanted.times.end() && max >= wanted.times.start(),
+            (Some(min), Some(max)) => min <= predicate.times.end() && max >= predicate.times.start(),
             _ => true,
         },
         _ => true,
     };
-    time && wanted.tags.iter().all(|(leaf, filter)| match group.column(*leaf).statistics() {
+    time && predicate.tags.iter().all(|(leaf, filter)| match group.column(*leaf).statistics() {
         Some(statistics) => {
             tag_may_match(filter, statistics.min_bytes_opt(), statistics.max_bytes_opt(), statistics.null_count_opt().is_none_or(|n| n > 0))
         }
@@ -45,7 +46,7 @@ fn may_match(group: &RowGroupMetaData, wanted: &Wanted<'_>) -> bool {
     })
 }
 
-/// `min` and `max` may be cut short; then they are a lower and an upper bound, which is all that is needed.
+/// `min` and `max` may be truncated. They are still valid lower and upper bounds.
 fn tag_may_match(filter: &TagFilter, min: Option<&[u8]>, max: Option<&[u8]>, has_null: bool) -> bool {
     filter.values.iter().any(|value| match (value, min, max) {
         (None, ..) => has_null,
@@ -54,33 +55,34 @@ fn tag_may_match(filter: &TagFilter, min: Option<&[u8]>, max: Option<&[u8]>, has
     })
 }
 
-/// The rows of `groups` that lie in pages which may match, one behind the other; `None` if every page must be read.
-pub(crate) fn pages(meta: &ParquetMetaData, groups: &[usize], wanted: &Wanted<'_>) -> Option<RowSelection> {
+/// Selects the rows of `groups`, numbered consecutively, that are in pages which may match. Returns
+/// `None` if every page must be read.
+pub(crate) fn prune_pages(meta: &ParquetMetaData, groups: &[usize], predicate: &PruningPredicate<'_>) -> Option<RowSelection> {
     let (columns, offsets) = (meta.column_index()?, meta.offset_index()?);
     let mut ranges: Vec<Range<usize>> = Vec::new();
-    let (mut before, mut all) = (0, true);
+    let (mut row_offset, mut selects_all) = (0, true);
     for &group in groups {
         let rows = meta.row_group(group).num_rows() as usize;
-        let mut kept: Vec<Range<usize>> = std::iter::once(0..rows).collect();
-        let leaves = std::iter::once((wanted.time_leaf, None)).chain(wanted.tags.iter().map(|(leaf, filter)| (*leaf, Some(*filter))));
+        let mut selected: Vec<Range<usize>> = std::iter::once(0..rows).collect();
+        let leaves = std::iter::once((predicate.time_leaf, None)).chain(predicate.tags.iter().map(|(leaf, filter)| (*leaf, Some(*filter))));
         for (leaf, filter) in leaves {
             let (Some(index), Some(offset)) = (columns[group].get(leaf), offsets[group].get(leaf)) else { continue };
             let starts: Vec<usize> = offset.page_locations().iter().map(|p| p.first_row_index as usize).collect();
-            let matching = (0..starts.len()).filter(|&page| page_may_match(index, page, wanted, filter));
+            let matching = (0..starts.len()).filter(|&page| page_may_match(index, page, predicate, filter));
             let matching = matching.map(|page| starts[page]..starts.get(page + 1).copied().unwrap_or(rows));
-            kept = intersect(&kept, &join(matching));
+            selected = intersect(&selected, &coalesce(matching));
         }
-        all &= kept.len() == 1 && kept[0] == (0..rows);
-        ranges.extend(kept.into_iter().map(|r| r.start + before..r.end + before));
-        before += rows;
+        selects_all &= selected.len() == 1 && selected[0] == (0..rows);
+        ranges.extend(selected.into_iter().map(|r| r.start + row_offset..r.end + row_offset));
+        row_offset += rows;
     }
-    (!all).then(|| RowSelection::from_consecutive_ranges(ranges.into_iter(), before))
+    (!selects_all).then(|| RowSelection::from_consecutive_ranges(ranges.into_iter(), row_offset))
 }
 
-fn page_may_match(index: &ColumnIndexMetaData, page: usize, wanted: &Wanted<'_>, filter: Option<&TagFilter>) -> bool {
+fn page_may_match(index: &ColumnIndexMetaData, page: usize, predicate: &PruningPredicate<'_>, filter: Option<&TagFilter>) -> bool {
     match (index, filter) {
         (ColumnIndexMetaData::INT64(index), None) => match (index.min_value(page), index.max_value(page)) {
-            (Some(min), Some(max)) => min <= wanted.times.end() && max >= wanted.times.start(),
+            (Some(min), Some(max)) => min <= predicate.times.end() && max >= predicate.times.start(),
             _ => true,
         },
         (ColumnIndexMetaData::BYTE_ARRAY(index), Some(filter)) => {
@@ -94,26 +96,26 @@ fn page_may_match(index: &ColumnIndexMetaData, page: usize, wanted: &Wanted<'_>,
     }
 }
 
-/// Joins neighbours.
-fn join(ranges: impl Iterator<Item = Range<usize>>) -> Vec<Range<usize>> {
-    let mut joined: Vec<Range<usize>> = Vec::new();
+/// Coalesces adjacent ranges.
+fn coalesce(ranges: impl Iterator<Item = Range<usize>>) -> Vec<Range<usize>> {
+    let mut coalesced: Vec<Range<usize>> = Vec::new();
     for range in ranges {
-        match joined.last_mut() {
+        match coalesced.last_mut() {
             Some(last) if last.end == range.start => last.end = range.end,
-            _ => joined.push(range),
+            _ => coalesced.push(range),
         }
     }
-    joined
+    coalesced
 }
 
-/// The rows that are in both; both are in order.
+/// Intersects two sorted lists of ranges.
 fn intersect(a: &[Range<usize>], b: &[Range<usize>]) -> Vec<Range<usize>> {
     let (mut i, mut j) = (0, 0);
-    let mut both = Vec::new();
+    let mut intersection = Vec::new();
     while let (Some(x), Some(y)) = (a.get(i), b.get(j)) {
         let (start, end) = (x.start.max(y.start), x.end.min(y.end));
         if start < end {
-            both.push(start..end);
+            intersection.push(start..end);
         }
         if x.end < y.end {
             i += 1;
@@ -121,7 +123,7 @@ fn intersect(a: &[Range<usize>], b: &[Range<usize>]) -> Vec<Range<usize>> {
             j += 1;
         }
     }
-    both
+    intersection
 }
 
 #[cfg(test)]
@@ -131,17 +133,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges_intersect_and_join() {
+    fn ranges_intersect_and_coalesce() {
         assert_eq!(intersect(&[0..10, 20..30], &[5..25, 29..40]), [5..10, 20..25, 29..30]);
-        assert_eq!(join([0..2, 2..4, 6..7].into_iter()), [0..4, 6..7]);
+        assert_eq!(coalesce([0..2, 2..4, 6..7].into_iter()), [0..4, 6..7]);
         assert!(intersect(&[0..5, 9..10], &[]).is_empty());
     }
 
     #[test]
-    fn a_tag_is_kept_where_its_value_may_stand() {
+    fn tag_filter_matches_within_bounds() {
         let filter =
             |values: &[Option<&str>]| TagFilter { column: ColumnId(0), values: values.iter().map(|v| v.map(str::to_owned)).collect() };
-        /// Wanted values, smallest, largest, whether rows lack the tag, whether to keep.
+        /// Filter values, minimum, maximum, whether there are nulls, expected result.
         type Case = (&'static [Option<&'static str>], Option<&'static str>, Option<&'static str>, bool, bool);
         let cases: [Case; 7] = [
             (&[Some("b")], Some("a"), Some("c"), false, true),

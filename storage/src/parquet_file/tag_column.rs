@@ -1,22 +1,23 @@
-//! Encodes one tag of one row group, run by run.
+//! A run-based Parquet encoder for one tag column of a row group.
 //!
-//! Rows come sorted by their tags, so that a tag's value stands for a whole run of rows. The Parquet library looks at the
-//! text of every row three times (is it the smallest, the largest, in the dictionary?), which was a quarter of a flush.
-//! Here a text is looked at where it changes, and the run is written as what it is: Parquet's own run-length encoding.
+//! Rows are sorted by their tags, so tag values come in long runs. The Parquet library examines
+//! every row's string three times (minimum, maximum, dictionary lookup), which took a quarter of
+//! the flush time. This encoder examines a string only when it changes, and writes runs directly in
+//! Parquet's run-length encoding.
 //!
 //! ```text
-//! chunk      = | dictionary page: text length u32, text … (PLAIN) | data page (version 1) × n |
-//! data page  = | length u32 | runs of 0 (no tag) and 1 | width of an index u8 | runs of indexes into the dictionary |
-//! run        = | rows << 1 as varint | value in as many bytes as its width needs |
+//! chunk     = | dictionary page: length u32, string … (PLAIN) | data page (version 1) × n |
+//! data page = | length u32 | definition level runs | bit width u8 | dictionary index runs |
+//! run       = | rows << 1 as varint | value in ceil(bit width / 8) bytes |
 //! ```
 //!
-//! Page bodies are compressed as the file's other columns are. What the page index says of a page is a bound: long texts
-//! are cut ([`BOUND_BYTES`]).
+//! Pages are compressed like those of the other columns. The page index holds bounds, not exact
+//! values: long strings are truncated to [`BOUND_BYTES`].
 
 use arrow::array::{Array, StringViewArray};
 use bytes::Bytes;
 use hashbrown::HashTable;
-use model::secret_hash;
+use model::keyed_hash;
 use parquet::basic::{BoundaryOrder, Compression, Encoding, PageType, Type};
 use parquet::column::page::{CompressedPage, Page, PageWriter};
 use parquet::column::writer::ColumnCloseResult;
@@ -34,76 +35,76 @@ use crate::cursor::push_varint;
 
 type Result<T> = std::result::Result<T, ParquetError>;
 
-/// Bytes of a smallest or largest text that the page index and the footer keep.
+/// Maximum length in bytes of a minimum or maximum in the page index and the footer.
 const BOUND_BYTES: usize = 64;
-/// Rows that lack the tag.
-const ABSENT: u32 = u32::MAX;
+/// The dictionary code for rows without the tag.
+const NULL_CODE: u32 = u32::MAX;
 
-/// A tag's values of the row group at hand.
-pub(super) struct TagColumn {
+/// Encodes one tag column of the current row group.
+pub(super) struct TagEncoder {
     descr: ColumnDescPtr,
     compression: Compression,
-    /// The texts as the dictionary page has them, and where each lies in it.
+    /// The body of the dictionary page. `offsets` has the byte range of each string in it.
     dictionary: Vec<u8>,
-    spans: Vec<(u32, u32)>,
-    by_text: HashTable<u32>,
+    offsets: Vec<(u32, u32)>,
+    lookup: HashTable<u32>,
     page: PageRuns,
     pages: Vec<DataPage>,
-    /// Bytes of the pages' bodies.
+    /// Total size of the page bodies in bytes.
     page_bytes: usize,
 }
 
-/// The page at hand: a text's number or [`ABSENT`], and for how many rows.
+/// The runs of the current page: a dictionary code or [`NULL_CODE`], and a row count.
 #[derive(Default)]
 struct PageRuns {
     runs: Vec<(u32, u32)>,
     rows: u32,
 }
 
-/// A page whose rows are complete.
+/// A finished data page.
 struct DataPage {
     body: Bytes,
     body_bytes: usize,
     rows: u32,
-    absent: u32,
-    text_bytes: i64,
-    /// Numbers of the smallest and the largest text; `None` where every row lacks the tag.
+    null_count: u32,
+    string_bytes: i64,
+    /// Dictionary codes of the minimum and maximum string. `None` if all rows are null.
     bounds: Option<(u32, u32)>,
 }
 
-/// A bound below and one above the texts of a page.
+/// Lower and upper bound of a page's strings.
 type Bounds = (Vec<u8>, Vec<u8>);
 
-/// The pages as they lie in the file, that of the dictionary first.
-struct Chunk {
+/// A serialized column chunk, starting with the dictionary page.
+struct ColumnChunk {
     bytes: Bytes,
     offsets: Vec<i64>,
     sizes: Vec<u32>,
-    /// Bytes of all pages, were they not compressed.
+    /// Total uncompressed size of the pages in bytes.
     uncompressed: i64,
 }
 
-impl TagColumn {
-    /// An empty one for a column of a file's schema.
-    pub(super) fn new(descr: ColumnDescPtr, compression: Compression) -> TagColumn {
-        TagColumn {
+impl TagEncoder {
+    /// Creates an empty encoder for a column.
+    pub(super) fn new(descr: ColumnDescPtr, compression: Compression) -> TagEncoder {
+        TagEncoder {
             descr,
             compression,
             dictionary: Vec::new(),
-            spans: Vec::new(),
-            by_text: HashTable::new(),
+            offsets: Vec::new(),
+            lookup: HashTable::new(),
             page: PageRuns::default(),
             pages: Vec::new(),
             page_bytes: 0,
         }
     }
 
-    /// Bytes of the texts, which one page holds.
+    /// Returns the size of the dictionary page in bytes.
     pub(super) fn dictionary_bytes(&self) -> usize {
         self.dictionary.len()
     }
 
-    /// Bytes that it holds until it is closed.
+    /// Returns the bytes buffered until the encoder is closed.
     pub(super) fn memory_bytes(&self) -> usize {
         self.dictionary.len() + self.page_bytes + self.page.runs.len() * size_of::<(u32, u32)>()
     }
@@ -111,108 +112,112 @@ impl TagColumn {
     /// Appends rows.
     pub(super) fn append(&mut self, rows: &StringViewArray) -> Result<()> {
         let (views, nulls) = (rows.views(), rows.nulls());
-        let absent = |row: usize| nulls.is_some_and(|nulls| nulls.is_null(row));
+        let is_null = |row: usize| nulls.is_some_and(|nulls| nulls.is_null(row));
         let mut start = 0;
         while start < rows.len() {
             let mut end = start + 1;
-            let code = if absent(start) {
-                while end < rows.len() && absent(end) {
+            let code = if is_null(start) {
+                while end < rows.len() && is_null(end) {
                     end += 1;
                 }
-                ABSENT
+                NULL_CODE
             } else {
-                // Equal views are equal texts; unequal ones are looked up, and are seldom equal.
-                while end < rows.len() && views[end] == views[start] && !absent(end) {
+                // Equal views imply equal strings. Different views rarely hold equal strings, and
+                // the dictionary lookup handles that case.
+                while end < rows.len() && views[end] == views[start] && !is_null(end) {
                     end += 1;
                 }
-                self.number(rows.value(start))
+                self.intern(rows.value(start))
             };
-            self.run(code, end - start)?;
+            self.append_run(code, end - start)?;
             start = end;
         }
         Ok(())
     }
 
-    /// The number of a text in the dictionary, a new one if need be.
-    fn number(&mut self, text: &str) -> u32 {
-        let hash = secret_hash(text.as_bytes());
-        let TagColumn { dictionary, spans, by_text, .. } = self;
-        let of = |spans: &[(u32, u32)], number: u32| {
-            let (start, end) = spans[number as usize];
+    /// Returns the dictionary code of a string, inserting it if needed.
+    fn intern(&mut self, value: &str) -> u32 {
+        let hash = keyed_hash(value.as_bytes());
+        let TagEncoder { dictionary, offsets, lookup, .. } = self;
+        let range_of = |offsets: &[(u32, u32)], code: u32| {
+            let (start, end) = offsets[code as usize];
             start as usize..end as usize
         };
-        if let Some(&number) = by_text.find(hash, |&n| dictionary[of(spans, n)] == *text.as_bytes()) {
-            return number;
+        if let Some(&code) = lookup.find(hash, |&n| dictionary[range_of(offsets, n)] == *value.as_bytes()) {
+            return code;
         }
-        let number = spans.len() as u32;
-        dictionary.extend_from_slice(&(text.len() as u32).to_le_bytes());
+        let code = offsets.len() as u32;
+        dictionary.extend_from_slice(&(value.len() as u32).to_le_bytes());
         let start = dictionary.len() as u32;
-        dictionary.extend_from_slice(text.as_bytes());
-        spans.push((start, dictionary.len() as u32));
-        by_text.insert_unique(hash, number, |&n| secret_hash(&dictionary[of(spans, n)]));
-        number
+        dictionary.extend_from_slice(value.as_bytes());
+        offsets.push((start, dictionary.len() as u32));
+        lookup.insert_unique(hash, code, |&n| keyed_hash(&dictionary[range_of(offsets, n)]));
+        code
     }
 
-    fn text(&self, number: u32) -> &[u8] {
-        let (start, end) = self.spans[number as usize];
+    fn dictionary_value(&self, code: u32) -> &[u8] {
+        let (start, end) = self.offsets[code as usize];
         &self.dictionary[start as usize..end as usize]
     }
 
-    fn run(&mut self, code: u32, rows: usize) -> Result<()> {
-        let mut left = rows;
-        while left > 0 {
-            let n = left.min(PAGE_ROWS - self.page.rows as usize) as u32;
+    fn append_run(&mut self, code: u32, rows: usize) -> Result<()> {
+        let mut remaining = rows;
+        while remaining > 0 {
+            let n = remaining.min(PAGE_ROWS - self.page.rows as usize) as u32;
             match self.page.runs.last_mut() {
                 Some((last, rows)) if *last == code => *rows += n,
                 _ => self.page.runs.push((code, n)),
             }
             self.page.rows += n;
-            left -= n as usize;
+            remaining -= n as usize;
             if self.page.rows as usize == PAGE_ROWS {
-                self.end_page()?;
+                self.finish_page()?;
             }
         }
         Ok(())
     }
 
-    fn end_page(&mut self) -> Result<()> {
+    fn finish_page(&mut self) -> Result<()> {
         let PageRuns { runs, rows } = std::mem::take(&mut self.page);
-        let mut absent = 0;
-        let mut text_bytes = 0;
+        let mut null_count = 0;
+        let mut string_bytes = 0;
         let mut bounds: Option<(u32, u32)> = None;
         for &(code, rows) in &runs {
-            if code == ABSENT {
-                absent += rows;
+            if code == NULL_CODE {
+                null_count += rows;
                 continue;
             }
-            let text = self.text(code);
-            text_bytes += i64::from(rows) * text.len() as i64;
+            let value = self.dictionary_value(code);
+            string_bytes += i64::from(rows) * value.len() as i64;
             let (min, max) = bounds.unwrap_or((code, code));
-            bounds = Some((if text < self.text(min) { code } else { min }, if text > self.text(max) { code } else { max }));
+            bounds = Some((
+                if value < self.dictionary_value(min) { code } else { min },
+                if value > self.dictionary_value(max) { code } else { max },
+            ));
         }
-        let body = body_of(&runs, rows, self.spans.len());
+        let body = encode_page_body(&runs, rows, self.offsets.len());
         let body_bytes = body.len();
-        let body = self.compressed(body)?;
+        let body = self.compress(body)?;
         self.page_bytes += body.len();
-        self.pages.push(DataPage { body, body_bytes, rows, absent, text_bytes, bounds });
+        self.pages.push(DataPage { body, body_bytes, rows, null_count, string_bytes, bounds });
         Ok(())
     }
 
-    fn compressed(&self, body: Vec<u8>) -> Result<Bytes> {
+    fn compress(&self, body: Vec<u8>) -> Result<Bytes> {
         match self.compression {
             Compression::UNCOMPRESSED => Ok(body.into()),
             Compression::ZSTD(level) => Ok(zstd::bulk::compress(&body, level.compression_level())?.into()),
-            other => Err(ParquetError::NYI(format!("tags compressed by {other}"))),
+            other => Err(ParquetError::NYI(format!("tag compression {other}"))),
         }
     }
 
-    /// The chunk's bytes, what the footer says of it, and the size of each of its pages, in order.
+    /// Returns the column chunk's bytes, its footer metadata, and the size of each page in order.
     pub(super) fn close(mut self) -> Result<(Bytes, ColumnCloseResult, Vec<u32>)> {
         if self.page.rows > 0 {
-            self.end_page()?;
+            self.finish_page()?;
         }
         let chunk = self.write_pages()?;
-        let bound = |(min, max)| (lower_bound(self.text(min)), upper_bound(self.text(max)));
+        let bound = |(min, max)| (lower_bound(self.dictionary_value(min)), upper_bound(self.dictionary_value(max)));
         let bounds: Vec<Option<Bounds>> = self.pages.iter().map(|page| page.bounds.map(bound)).collect();
         let close = ColumnCloseResult {
             bytes_written: chunk.bytes.len() as u64,
@@ -225,11 +230,11 @@ impl TagColumn {
         Ok((chunk.bytes, close, chunk.sizes))
     }
 
-    /// The dictionary page and the data pages, one behind the other.
-    fn write_pages(&self) -> Result<Chunk> {
+    /// Serializes the dictionary page followed by the data pages.
+    fn write_pages(&self) -> Result<ColumnChunk> {
         let dictionary = Page::DictionaryPage {
-            buf: self.compressed(self.dictionary.clone())?,
-            num_values: self.spans.len() as u32,
+            buf: self.compress(self.dictionary.clone())?,
+            num_values: self.offsets.len() as u32,
             encoding: Encoding::PLAIN,
             is_sorted: false,
         };
@@ -250,45 +255,46 @@ impl TagColumn {
         for (page, body_bytes) in std::iter::once((dictionary, self.dictionary.len())).chain(data) {
             let written = writer.write_page(CompressedPage::new(page, body_bytes))?;
             offsets.push(written.offset as i64);
-            sizes.push(u32::try_from(written.bytes_written).map_err(|_| ParquetError::General("a page of 4 GiB".to_owned()))?);
+            sizes.push(u32::try_from(written.bytes_written).map_err(|_| ParquetError::General("page size exceeds 4 GiB".to_owned()))?);
             uncompressed += written.uncompressed_size as i64;
         }
-        Ok(Chunk { bytes: sink.into_inner()?.into(), offsets, sizes, uncompressed })
+        Ok(ColumnChunk { bytes: sink.into_inner()?.into(), offsets, sizes, uncompressed })
     }
 
-    /// What each data page holds at most, by which readers leave out pages.
+    /// Builds the column index, which readers use to prune pages.
     fn column_index(&self, bounds: &[Option<Bounds>]) -> Result<ColumnIndexMetaData> {
         let mut index = ColumnIndexBuilder::new(Type::BYTE_ARRAY);
         for (page, bounds) in self.pages.iter().zip(bounds) {
             let (min, max) = bounds.clone().unwrap_or_default();
-            index.append(bounds.is_none(), min, max, i64::from(page.absent));
+            index.append(bounds.is_none(), min, max, i64::from(page.null_count));
         }
-        // Of the pages with texts, both have to ascend from page to page for a reader to search by either.
-        let with_texts: Vec<&Bounds> = bounds.iter().flatten().collect();
-        let ascending = with_texts.windows(2).all(|pair| pair[0].0 <= pair[1].0 && pair[0].1 <= pair[1].1);
+        // Readers can binary search only if both the minimums and the maximums of the non-null
+        // pages ascend.
+        let non_null_pages: Vec<&Bounds> = bounds.iter().flatten().collect();
+        let ascending = non_null_pages.windows(2).all(|pair| pair[0].0 <= pair[1].0 && pair[0].1 <= pair[1].1);
         index.set_boundary_order(if ascending { BoundaryOrder::ASCENDING } else { BoundaryOrder::UNORDERED });
         index.build()
     }
 
-    /// Where each data page lies.
-    fn offset_index(&self, chunk: &Chunk) -> OffsetIndexMetaData {
+    /// Builds the offset index of the data pages.
+    fn offset_index(&self, chunk: &ColumnChunk) -> OffsetIndexMetaData {
         let mut index = OffsetIndexBuilder::new();
-        // The dictionary page is the first.
+        // Skip the dictionary page.
         for ((page, &offset), &size) in self.pages.iter().zip(&chunk.offsets[1..]).zip(&chunk.sizes[1..]) {
             index.append_row_count(i64::from(page.rows));
-            index.append_unencoded_byte_array_data_bytes(Some(page.text_bytes));
+            index.append_unencoded_byte_array_data_bytes(Some(page.string_bytes));
             index.append_offset_and_size(offset, size as i32);
         }
         index.build()
     }
 
-    /// What the footer says of the chunk.
-    fn metadata(&self, chunk: &Chunk, bounds: &[Option<Bounds>]) -> Result<ColumnChunkMetaData> {
+    /// Builds the column chunk's footer metadata.
+    fn metadata(&self, chunk: &ColumnChunk, bounds: &[Option<Bounds>]) -> Result<ColumnChunkMetaData> {
         let min = bounds.iter().flatten().map(|(min, _)| min).min().cloned();
         let max = bounds.iter().flatten().map(|(_, max)| max).max().cloned();
-        let absent = self.pages.iter().map(|page| u64::from(page.absent)).sum();
-        // They may be cut: bounds, not values.
-        let statistics = ValueStatistics::new(min.map(ByteArray::from), max.map(ByteArray::from), None, Some(absent), false)
+        let null_count = self.pages.iter().map(|page| u64::from(page.null_count)).sum();
+        // The bounds may be truncated, so they are not exact.
+        let statistics = ValueStatistics::new(min.map(ByteArray::from), max.map(ByteArray::from), None, Some(null_count), false)
             .with_min_is_exact(false)
             .with_max_is_exact(false);
         let stats = |page_type, encoding, count: usize| PageEncodingStats { page_type, encoding, count: count as i32 };
@@ -304,55 +310,55 @@ impl TagColumn {
             .set_num_values(self.pages.iter().map(|page| i64::from(page.rows)).sum())
             .set_dictionary_page_offset(chunk.offsets.first().copied())
             .set_data_page_offset(chunk.offsets.get(1).copied().unwrap_or(0))
-            .set_unencoded_byte_array_data_bytes(Some(self.pages.iter().map(|page| page.text_bytes).sum()))
+            .set_unencoded_byte_array_data_bytes(Some(self.pages.iter().map(|page| page.string_bytes).sum()))
             .set_statistics(Statistics::ByteArray(statistics))
             .build()
     }
 }
 
-/// A data page's body, uncompressed.
-fn body_of(runs: &[(u32, u32)], rows: u32, texts: usize) -> Vec<u8> {
+/// Encodes the uncompressed body of a data page.
+fn encode_page_body(runs: &[(u32, u32)], rows: u32, dictionary_len: usize) -> Vec<u8> {
     let mut body = vec![0; 4];
-    let mut levels = Runs::new(1);
-    let mut indexes = Runs::new(u32::BITS - (texts.max(2) as u32 - 1).leading_zeros());
+    let mut levels = RleEncoder::new(1);
+    let mut indexes = RleEncoder::new(u32::BITS - (dictionary_len.max(2) as u32 - 1).leading_zeros());
     for &(code, rows) in runs {
-        levels.push(u32::from(code != ABSENT), rows);
-        if code != ABSENT {
+        levels.push(u32::from(code != NULL_CODE), rows);
+        if code != NULL_CODE {
             indexes.push(code, rows);
         }
     }
     debug_assert_eq!(runs.iter().map(|run| run.1).sum::<u32>(), rows);
-    levels.end(&mut body);
+    levels.finish(&mut body);
     let length = (body.len() - 4) as u32;
     body[..4].copy_from_slice(&length.to_le_bytes());
     body.push(indexes.width as u8);
-    indexes.end(&mut body);
+    indexes.finish(&mut body);
     body
 }
 
-/// Joins neighbours and writes them as Parquet's runs.
-struct Runs {
+/// Coalesces equal values and writes them in Parquet's run-length encoding.
+struct RleEncoder {
     width: u32,
     bytes: Vec<u8>,
-    open: (u32, u32),
+    current_run: (u32, u32),
 }
 
-impl Runs {
-    fn new(width: u32) -> Runs {
-        Runs { width, bytes: Vec::new(), open: (0, 0) }
+impl RleEncoder {
+    fn new(width: u32) -> RleEncoder {
+        RleEncoder { width, bytes: Vec::new(), current_run: (0, 0) }
     }
 
     fn push(&mut self, value: u32, rows: u32) {
-        if self.open.0 == value {
-            self.open.1 += rows;
+        if self.current_run.0 == value {
+            self.current_run.1 += rows;
         } else {
-            self.write();
-            self.open = (value, rows);
+            self.write_run();
+            self.current_run = (value, rows);
         }
     }
 
-    fn write(&mut self) {
-        let (value, rows) = self.open;
+    fn write_run(&mut self) {
+        let (value, rows) = self.current_run;
         if rows == 0 {
             return;
         }
@@ -360,38 +366,39 @@ impl Runs {
         self.bytes.extend_from_slice(&value.to_le_bytes()[..self.width.div_ceil(8) as usize]);
     }
 
-    fn end(&mut self, out: &mut Vec<u8>) {
-        self.write();
+    fn finish(&mut self, out: &mut Vec<u8>) {
+        self.write_run();
         out.extend_from_slice(&self.bytes);
     }
 }
 
-/// The text, or the start of a long one: not above it.
-fn lower_bound(text: &[u8]) -> Vec<u8> {
-    start_of(text).to_vec()
+/// Returns a short lower bound: the string or a prefix of it.
+fn lower_bound(value: &[u8]) -> Vec<u8> {
+    truncate_utf8(value).to_vec()
 }
 
-/// The text, or something short above a long one; the whole text where there is nothing.
-fn upper_bound(text: &[u8]) -> Vec<u8> {
-    let start = start_of(text);
-    if start.len() == text.len() {
-        return text.to_vec();
+/// Returns a short upper bound, or the entire string if there is none.
+fn upper_bound(value: &[u8]) -> Vec<u8> {
+    let start = truncate_utf8(value);
+    if start.len() == value.len() {
+        return value.to_vec();
     }
-    // The last letter that has a next one is raised, and what follows it is left out: still text.
-    let letters = std::str::from_utf8(start).unwrap_or_default().char_indices();
-    match letters.rev().find_map(|(at, letter)| Some((at, (letter..=char::MAX).nth(1)?))) {
+    // Increment the last character that has a successor and drop the rest. The result is valid
+    // UTF-8.
+    let chars = std::str::from_utf8(start).unwrap_or_default().char_indices();
+    match chars.rev().find_map(|(at, ch)| Some((at, (ch..=char::MAX).nth(1)?))) {
         Some((at, next)) => [&start[..at], next.to_string().as_bytes()].concat(),
-        None => text.to_vec(),
+        None => value.to_vec(),
     }
 }
 
-/// The first bytes of a text, whole characters.
-fn start_of(text: &[u8]) -> &[u8] {
-    let mut end = text.len().min(BOUND_BYTES);
-    while end > 0 && end < text.len() && text[end] & 0xc0 == 0x80 {
+/// Truncates a string to at most [`BOUND_BYTES`] at a character boundary.
+fn truncate_utf8(value: &[u8]) -> &[u8] {
+    let mut end = value.len().min(BOUND_BYTES);
+    while end > 0 && end < value.len() && value[end] & 0xc0 == 0x80 {
         end -= 1;
     }
-    &text[..end]
+    &value[..end]
 }
 
 #[cfg(test)]
@@ -410,11 +417,11 @@ mod tests {
 
     use super::*;
 
-    /// A file with this one column, in one row group.
+    /// Writes a file with one tag column and one row group.
     fn file(batches: &[Vec<Option<String>>], compression: Compression) -> Bytes {
         let schema = Arc::new(Schema::new(vec![Field::new("tag", DataType::Utf8View, true)]));
         let parquet_schema = ArrowSchemaConverter::new().convert(&schema).unwrap();
-        let mut tag = TagColumn::new(parquet_schema.column(0), compression);
+        let mut tag = TagEncoder::new(parquet_schema.column(0), compression);
         batches.iter().for_each(|rows| tag.append(&StringViewArray::from_iter(rows.iter().map(Option::as_deref))).unwrap());
         let properties = Arc::new(WriterProperties::builder().set_compression(compression).build());
         let mut writer = SerializedFileWriter::new(Vec::new(), parquet_schema.root_schema_ptr(), properties).unwrap();
@@ -432,30 +439,30 @@ mod tests {
         batches.iter().flat_map(|b| b.column(0).as_string::<i32>().iter().map(|v| v.map(str::to_owned)).collect::<Vec<_>>()).collect()
     }
 
-    /// Every page's bounds hold its texts, its count of absent ones is right, and the pages are in the order that is claimed.
+    /// Checks each page's bounds and null count, and the declared boundary order.
     fn check_index(file: &Bytes, rows: &[Option<String>]) {
         let options = ArrowReaderOptions::new().with_page_index_policy(PageIndexPolicy::Required);
         let reader = ParquetRecordBatchReaderBuilder::try_new_with_options(file.clone(), options).unwrap();
         let metadata = reader.metadata();
-        let ColumnIndexMetaData::BYTE_ARRAY(index) = &metadata.column_index().unwrap()[0][0] else { panic!("texts") };
+        let ColumnIndexMetaData::BYTE_ARRAY(index) = &metadata.column_index().unwrap()[0][0] else { panic!("expected a byte array index") };
         let starts: Vec<usize> =
             metadata.offset_index().unwrap()[0][0].page_locations().iter().map(|p| p.first_row_index as usize).collect();
         for (page, &start) in starts.iter().enumerate() {
             let rows = &rows[start..starts.get(page + 1).copied().unwrap_or(rows.len())];
             assert_eq!(index.null_count(page), Some(rows.iter().filter(|r| r.is_none()).count() as i64));
-            for text in rows.iter().flatten() {
-                assert!(index.min_value(page).unwrap() <= text.as_bytes() && text.as_bytes() <= index.max_value(page).unwrap());
+            for value in rows.iter().flatten() {
+                assert!(index.min_value(page).unwrap() <= value.as_bytes() && value.as_bytes() <= index.max_value(page).unwrap());
             }
         }
-        let with_texts = || (0..starts.len()).filter(|&page| !index.is_null_page(page));
+        let non_null_pages = || (0..starts.len()).filter(|&page| !index.is_null_page(page));
         let ascend = |bounds: Vec<&[u8]>| bounds.windows(2).all(|w| w[0] <= w[1]);
-        let both = ascend(with_texts().map(|p| index.min_value(p).unwrap()).collect())
-            && ascend(with_texts().map(|p| index.max_value(p).unwrap()).collect());
+        let both = ascend(non_null_pages().map(|p| index.min_value(p).unwrap()).collect())
+            && ascend(non_null_pages().map(|p| index.max_value(p).unwrap()).collect());
         let order = metadata.column_index().unwrap()[0][0].get_boundary_order();
         assert_eq!(order, Some(if both { BoundaryOrder::ASCENDING } else { BoundaryOrder::UNORDERED }));
         let statistics = metadata.row_group(0).column(0).statistics().unwrap();
-        for text in rows.iter().flatten() {
-            assert!(statistics.min_bytes_opt().unwrap() <= text.as_bytes() && text.as_bytes() <= statistics.max_bytes_opt().unwrap());
+        for value in rows.iter().flatten() {
+            assert!(statistics.min_bytes_opt().unwrap() <= value.as_bytes() && value.as_bytes() <= statistics.max_bytes_opt().unwrap());
         }
     }
 
@@ -467,12 +474,12 @@ mod tests {
         #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
 
         #[test]
-        fn what_was_appended_is_read_by_the_library(
+        fn parquet_library_reads_encoded_values(
             runs in prop::collection::vec((prop::option::of("[a-cé]{0,3}|[x-z]{70}|é{40}|~{80}"), 1..40_000usize), 1..8),
             at in prop::collection::vec(any::<prop::sample::Index>(), 0..3),
             compression in compression(),
         ) {
-            let rows: Vec<Option<String>> = runs.iter().flat_map(|(text, n)| std::iter::repeat_n(text.clone(), *n)).collect();
+            let rows: Vec<Option<String>> = runs.iter().flat_map(|(value, n)| std::iter::repeat_n(value.clone(), *n)).collect();
             let mut cuts: Vec<usize> = at.iter().map(|at| at.index(rows.len())).chain([0, rows.len()]).collect();
             cuts.sort_unstable();
             let batches: Vec<_> = cuts.windows(2).map(|w| rows[w[0]..w[1]].to_vec()).collect();
@@ -483,16 +490,16 @@ mod tests {
     }
 
     #[test]
-    fn a_long_text_of_any_script_has_a_short_bound_above_it() {
-        for letter in ["a", "\u{7f}", "я", "語", "\u{d7ff}", "a\u{10ffff}"] {
-            let text = letter.repeat(1_000);
-            let bound = String::from_utf8(upper_bound(text.as_bytes())).unwrap();
-            assert!(bound > text && bound.len() <= BOUND_BYTES + 1, "{bound:?}");
+    fn long_string_in_any_script_has_short_upper_bound() {
+        for ch in ["a", "\u{7f}", "я", "語", "\u{d7ff}", "a\u{10ffff}"] {
+            let value = ch.repeat(1_000);
+            let bound = String::from_utf8(upper_bound(value.as_bytes())).unwrap();
+            assert!(bound > value && bound.len() <= BOUND_BYTES + 1, "{bound:?}");
         }
     }
 
     #[test]
-    fn pages_whose_largest_texts_alone_ascend_are_not_in_order() {
+    fn pages_are_unordered_if_only_maximums_ascend() {
         let page = |first: &str, last: &str| [vec![Some(first.to_owned()); PAGE_ROWS - 1], vec![Some(last.to_owned())]].concat();
         for second in [page("a", "d"), page("c", "d"), page("c", "b"), vec![None; PAGE_ROWS]] {
             let rows = [page("b", "c"), second, page("d", "e")].concat();
@@ -501,7 +508,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_group_of_different_texts_is_read_back() {
+    fn row_group_of_distinct_values_round_trips() {
         let rows: Vec<Option<String>> = (0..100_000).map(|i| Some(format!("device-{i:06}"))).collect();
         for compression in [Compression::UNCOMPRESSED, Compression::ZSTD(ZstdLevel::default())] {
             let file = file(&[rows[..70_000].to_vec(), rows[70_000..].to_vec()], compression);

@@ -1,12 +1,14 @@
-//! Writes one Parquet file, from sorted batches to a verified, synced file that nothing names yet.
+//! The Parquet file writer. Turns sorted batches into a synced, verified file that no manifest
+//! references yet.
 //!
 //! ```text
-//! file = | "PAR1" | row group × n | page checksums | page indexes | footer | footer length u32 | "PAR1" |
-//!                                  \______________________ tail, read at once when opened _____________/
+//! file = | "PAR1" | row group × n | tail |
+//! tail = | page checksums | page indexes | footer | footer length u32 | "PAR1" |
 //! ```
 //!
-//! Rows come sorted by (series key, time), each identity once; that is the caller's promise and is checked in debug builds.
-//! A file that is not finished is removed when its writer is dropped.
+//! The tail is loaded with a single read when the file is opened. The caller must supply rows
+//! sorted by (series key, time) and deduplicated; debug builds check the order. Dropping an
+//! unfinished writer removes its file.
 
 use std::io::{self, Write};
 use std::path::PathBuf;
@@ -24,43 +26,43 @@ use parquet::file::metadata::KeyValue;
 use parquet::file::writer::SerializedFileWriter;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
-use super::encoding::{self, Effort, ROW_GROUP_ROWS, TRIAL_ROWS};
-use super::pages::{self, Page};
-use super::tag_column::TagColumn;
+use super::encoding::{self, EncodingProfile, ROW_GROUP_ROWS, SAMPLE_ROWS};
+use super::pages::{self, PageChecksum};
+use super::tag_column::TagEncoder;
 use super::{ParquetFiles, names};
-use crate::batch_bytes::{BATCH_BYTES, bytes_of, rows_within, trimmed};
+use crate::batch_bytes::{BATCH_BYTES, compact_batch, estimate_batch_bytes, rows_within};
 use crate::disk::WriteFile;
 use crate::key_columns::KeyColumns;
 use crate::manifest::FileMeta;
-use crate::merge::whole_layout;
+use crate::merge::full_layout;
 use crate::scan::{ScanColumn, arrow_field};
 use crate::{Error, Result};
 
-/// What a new file is to be.
+/// The parameters of a file to be written.
 #[derive(Clone, Debug)]
-pub struct NewFile {
-    /// Name of its database.
+pub struct FileSpec {
+    /// The database name.
     pub database: Arc<str>,
-    /// Its table.
+    /// The table schema.
     pub table: Arc<TableSchema>,
-    /// The day of its rows; `None`: several days, for `late/`.
+    /// The day of its rows, or `None` for a multi-day file under `late/`.
     pub day: Option<i32>,
-    /// How many compactions its rows have been through.
+    /// Number of compactions its rows have been through.
     pub level: u8,
-    /// First log index whose rows it may hold.
+    /// First log index it may contain rows from.
     pub from: LogIndex,
-    /// Last log index whose rows it may hold.
+    /// Last log index it may contain rows from.
     pub to: LogIndex,
-    /// The version of the shard's range under which its rows were written, or left out.
+    /// The version of the shard's hash range under which its rows were written or filtered.
     pub range_version: Epoch,
-    /// How well it is packed.
-    pub effort: Effort,
+    /// The trade-off between encoding speed and file size.
+    pub profile: EncodingProfile,
 }
 
-/// The columns of a table's files, in the order of [`whole_layout`]. Each carries its column's id (time: 0, others: id + 1) as
-/// Parquet's field id, by which readers of this crate find it.
+/// Returns the Arrow schema of a table's files, in the order of [`full_layout`]. The Parquet field
+/// id is 0 for time and the column id + 1 otherwise; this crate's reader locates columns by it.
 fn file_schema(table: &TableSchema) -> SchemaRef {
-    let fields = whole_layout(table).into_iter().map(|column| {
+    let fields = full_layout(table).into_iter().map(|column| {
         let id = match column {
             ScanColumn::Time => 0,
             ScanColumn::Column(id) => u32::from(id.0) + 1,
@@ -70,12 +72,12 @@ fn file_schema(table: &TableSchema) -> SchemaRef {
     Arc::new(Schema::new(fields.collect::<Vec<_>>()))
 }
 
-/// Takes what the Parquet library writes and keeps it until a row group is whole, so that pages can be hashed where they
-/// lie and the disk sees few large writes.
+/// Buffers the library's output until a row group is complete, so that pages can be hashed in place
+/// and written with a few large writes.
 #[derive(Debug, Default)]
-struct Pending(Vec<u8>);
+struct OutputBuffer(Vec<u8>);
 
-impl Write for Pending {
+impl Write for OutputBuffer {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0.extend_from_slice(bytes);
         Ok(bytes.len())
@@ -86,54 +88,55 @@ impl Write for Pending {
     }
 }
 
-/// Bytes of one tag's texts at which a row group ends early: readers hold them all.
+/// Dictionary size of one tag, in bytes, at which a row group ends early. Readers hold the entire
+/// dictionary in memory.
 const MAX_TAG_BYTES: usize = 8 << 20;
-/// Bytes of a row group's pages, packed or waiting for it, at which it ends early: they are in memory until it is written.
+/// Buffered size of a row group, in bytes, at which it ends early.
 const ROW_GROUP_BYTES: usize = 64 << 20;
-/// Bytes of rows that wait for the choice of encodings.
-const WAITING_BYTES: usize = 16 << 20;
-/// Bytes of a file's bounds in the manifest.
+/// Maximum bytes of rows buffered before encodings are chosen.
+const MAX_SAMPLE_BYTES: usize = 16 << 20;
+/// Maximum length in bytes of a file's key bound in the manifest.
 const MAX_BOUND_BYTES: usize = 256;
-/// Bytes of the bounds of all files of one flush.
-const EDIT_BOUND_BYTES: usize = 2 << 20;
-/// Days that the `late/` files of one flush name together.
-const EDIT_DAYS: usize = 1 << 20;
+/// Maximum total bytes of the key bounds of all files in one flush.
+const MAX_EDIT_BOUND_BYTES: usize = 2 << 20;
+/// Maximum total number of days listed by the `late/` files of one flush.
+const MAX_EDIT_DAYS: usize = 1 << 20;
 
-/// The Parquet side of a file, once its encodings are chosen.
+/// The Parquet writer state, created once encodings are chosen.
 struct Encoder {
-    parquet: SerializedFileWriter<Pending>,
+    parquet: SerializedFileWriter<OutputBuffer>,
     factory: ArrowRowGroupWriterFactory,
-    /// The columns of the row group at hand; none between two.
+    /// The column writers of the current row group. Empty between row groups.
     group: Vec<ColumnWriter>,
     group_rows: usize,
     tags: usize,
     tag_compression: Compression,
 }
 
-/// One column of a row group.
+/// The writer for one column of a row group.
 enum ColumnWriter {
-    Tag(TagColumn),
+    Tag(TagEncoder),
     Other(Box<ArrowColumnWriter>),
 }
 
-/// Writes one file.
+/// Writes one Parquet file.
 pub struct FileWriter {
     files: Arc<ParquetFiles>,
-    new: NewFile,
+    spec: FileSpec,
     schema: SchemaRef,
-    relative: String,
+    relative_path: String,
     path: PathBuf,
     file: Option<Box<dyn WriteFile>>,
-    /// Rows that wait for the choice of encodings.
-    waiting: Vec<RecordBatch>,
-    waiting_bytes: usize,
+    /// Rows buffered until encodings are chosen.
+    sample: Vec<RecordBatch>,
+    sample_bytes: usize,
     encoder: Option<Encoder>,
-    pages: Vec<Page>,
+    pages: Vec<PageChecksum>,
     hash: Xxh3,
     written: u64,
     rows: u64,
-    times: (i64, i64),
-    keys: (Vec<u8>, Vec<u8>),
+    time_range: (i64, i64),
+    key_range: (Vec<u8>, Vec<u8>),
     days: Vec<i32>,
 }
 
@@ -144,148 +147,152 @@ impl std::fmt::Debug for FileWriter {
 }
 
 impl FileWriter {
-    pub(super) fn create(files: &Arc<ParquetFiles>, new: NewFile) -> Result<FileWriter> {
-        let folder = names::folder(&new.database, &new.table.name, new.day);
-        let dir = files.dir.join(&folder);
-        files.disk.create_dir_all(&dir).map_err(|e| Error::io("create", &dir, e))?;
-        // A name that is taken belongs to an attempt whose edit may still be applied: it keeps its file.
-        let (relative, path, file) = loop {
-            let name = names::file_name(new.level, new.from, new.to, files.replica, files.next_number());
+    pub(super) fn create(files: &Arc<ParquetFiles>, spec: FileSpec) -> Result<FileWriter> {
+        let partition = names::partition_dir(&spec.database, &spec.table.name, spec.day);
+        let dir = files.dir.join(&partition);
+        files.fs.create_dir_all(&dir).map_err(|e| Error::io("create", &dir, e))?;
+        // An existing file belongs to an earlier attempt whose edit may still be applied, so try
+        // the next name.
+        let (relative_path, path, file) = loop {
+            let name = names::file_name(spec.level, spec.from, spec.to, files.replica, files.allocate_file_number());
             let path = dir.join(&name);
-            match files.disk.create(&path) {
-                Ok(file) => break (format!("{folder}/{name}"), path, file),
+            match files.fs.create(&path) {
+                Ok(file) => break (format!("{partition}/{name}"), path, file),
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => continue,
                 Err(error) => return Err(Error::io("create", path, error)),
             }
         };
         Ok(FileWriter {
             files: files.clone(),
-            schema: file_schema(&new.table),
-            new,
-            relative,
+            schema: file_schema(&spec.table),
+            spec,
+            relative_path,
             path,
             file: Some(file),
-            waiting: Vec::new(),
-            waiting_bytes: 0,
+            sample: Vec::new(),
+            sample_bytes: 0,
             encoder: None,
             pages: Vec::new(),
             hash: Xxh3::new(),
             written: 0,
             rows: 0,
-            times: (i64::MAX, i64::MIN),
-            keys: (Vec::new(), Vec::new()),
+            time_range: (i64::MAX, i64::MIN),
+            key_range: (Vec::new(), Vec::new()),
             days: Vec::new(),
         })
     }
 
-    /// Rows so far.
+    /// Returns the number of rows written so far.
     pub fn rows(&self) -> u64 {
         self.rows
     }
 
-    /// Bytes that it holds in memory until a row group is written.
-    pub(crate) fn held_bytes(&self) -> usize {
-        self.waiting_bytes + self.encoder.as_ref().map_or(0, Encoder::group_bytes)
+    /// Returns the bytes buffered for the current row group.
+    pub(crate) fn buffered_bytes(&self) -> usize {
+        self.sample_bytes + self.encoder.as_ref().map_or(0, Encoder::group_bytes)
     }
 
-    /// Ends the row group early, so that it holds next to nothing.
-    pub(crate) fn let_go(&mut self) -> Result<()> {
+    /// Ends the current row group early to release its memory.
+    pub(crate) fn flush_row_group(&mut self) -> Result<()> {
         if self.encoder.is_none() && self.rows > 0 {
-            self.choose()?;
+            self.choose_encodings()?;
         }
         if self.encoder.as_ref().is_some_and(|e| e.group_rows > 0) {
-            self.end_group()?;
+            self.finish_row_group()?;
         }
         Ok(())
     }
 
-    /// Appends rows, whose columns are those of the table in order (time, tags, fields) and which come after all before.
+    /// Appends rows. They must sort after all previous rows and have the table's columns in order:
+    /// time, tags, fields.
     pub fn write(&mut self, batch: &RecordBatch) -> Result<()> {
         if batch.num_rows() == 0 {
             return Ok(());
         }
-        assert_eq!(batch.num_columns(), self.schema.fields().len(), "a batch has the table's columns");
-        self.take_note(batch);
-        match (&mut self.encoder, self.new.effort) {
-            (None, Effort::Rich) => {
-                // They may be the few of this day among large rows of others.
-                self.waiting.push(trimmed(batch.clone()));
-                self.waiting_bytes += bytes_of(batch);
-                if self.rows >= TRIAL_ROWS as u64 || self.waiting_bytes >= WAITING_BYTES {
-                    self.choose()?;
+        assert_eq!(batch.num_columns(), self.schema.fields().len(), "a batch must have the table's columns");
+        self.update_stats(batch);
+        match (&mut self.encoder, self.spec.profile) {
+            (None, EncodingProfile::Compact) => {
+                // The batch may be a few rows of this day that retain the buffers of large rows of
+                // other days.
+                self.sample.push(compact_batch(batch.clone()));
+                self.sample_bytes += estimate_batch_bytes(batch);
+                if self.rows >= SAMPLE_ROWS as u64 || self.sample_bytes >= MAX_SAMPLE_BYTES {
+                    self.choose_encodings()?;
                 }
                 Ok(())
             }
-            (None, Effort::Cheap) => {
-                self.choose()?;
+            (None, EncodingProfile::Fast) => {
+                self.choose_encodings()?;
                 self.encode(batch)
             }
             (Some(_), _) => self.encode(batch),
         }
     }
 
-    /// Keeps the statistics that the manifest wants.
-    fn take_note(&mut self, batch: &RecordBatch) {
+    /// Updates the statistics recorded in the manifest.
+    fn update_stats(&mut self, batch: &RecordBatch) {
         let times = batch.column(0).as_primitive::<TimestampNanosecondType>().values();
-        let (min, max) = times.iter().fold(self.times, |(lo, hi), &t| (lo.min(t), hi.max(t)));
-        self.times = (min, max);
-        match self.new.day {
+        let (min, max) = times.iter().fold(self.time_range, |(lo, hi), &t| (lo.min(t), hi.max(t)));
+        self.time_range = (min, max);
+        match self.spec.day {
             Some(day) => {
-                let inside = |t: i64| model::Timestamp(t).day() == day;
-                assert!(inside(min) && inside(max), "a file of one day holds rows of that day");
+                let is_in_day = |t: i64| model::Timestamp(t).day() == day;
+                assert!(is_in_day(min) && is_in_day(max), "all rows of a single-day file must be in that day");
             }
             None => {
                 for &time in times {
                     let day = model::Timestamp(time).day();
-                    if let Err(place) = self.days.binary_search(&day) {
-                        self.days.insert(place, day);
+                    if let Err(position) = self.days.binary_search(&day) {
+                        self.days.insert(position, day);
                     }
                 }
             }
         }
-        let tags = KeyColumns::of(&self.new.table);
+        let tags = KeyColumns::for_table(&self.spec.table);
         let first = tags.key(batch, 0);
         let last = tags.key(batch, batch.num_rows() - 1);
-        debug_assert!(first <= last && (self.rows == 0 || self.keys.1 <= first), "rows come in order of their series");
+        debug_assert!(first <= last && (self.rows == 0 || self.key_range.1 <= first), "rows must be sorted by series key");
         if self.rows == 0 {
-            self.keys.0 = first;
+            self.key_range.0 = first;
         }
-        self.keys.1 = last;
+        self.key_range.1 = last;
         self.rows += batch.num_rows() as u64;
     }
 
-    /// Chooses encodings, and encodes what has waited for them.
-    fn choose(&mut self) -> Result<()> {
-        let waiting = std::mem::take(&mut self.waiting);
-        self.waiting_bytes = 0;
-        let choices = match self.new.effort {
-            Effort::Cheap => encoding::by_rule(&self.new.table),
-            Effort::Rich => {
-                let mut left = TRIAL_ROWS;
+    /// Chooses the encodings and encodes the buffered rows.
+    fn choose_encodings(&mut self) -> Result<()> {
+        let sample = std::mem::take(&mut self.sample);
+        self.sample_bytes = 0;
+        let encodings = match self.spec.profile {
+            EncodingProfile::Fast => encoding::default_encodings(&self.spec.table),
+            EncodingProfile::Compact => {
+                let mut remaining = SAMPLE_ROWS;
                 let mut columns: Vec<Vec<ArrayRef>> = vec![Vec::new(); self.schema.fields().len()];
-                for batch in &waiting {
-                    let rows = batch.num_rows().min(left);
-                    left -= rows;
+                for batch in &sample {
+                    let rows = batch.num_rows().min(remaining);
+                    remaining -= rows;
                     for (column, array) in columns.iter_mut().zip(batch.columns()) {
                         column.push(array.slice(0, rows));
                     }
                 }
-                encoding::by_trial(&self.new.table, &self.schema, &columns).map_err(|e| self.refused(e))?
+                encoding::choose_by_sampling(&self.spec.table, &self.schema, &columns).map_err(|e| self.encode_error(e))?
             }
         };
-        self.encoder = Some(self.start(&choices).map_err(|e| self.refused(e))?);
-        waiting.iter().try_for_each(|batch| self.encode(batch))
+        self.encoder = Some(self.create_encoder(&encodings).map_err(|e| self.encode_error(e))?);
+        sample.iter().try_for_each(|batch| self.encode(batch))
     }
 
-    fn start(&self, choices: &[encoding::Choice]) -> std::result::Result<Encoder, ParquetError> {
-        let properties = encoding::properties(&self.new.table, &self.schema, choices, self.new.effort);
+    fn create_encoder(&self, encodings: &[encoding::ColumnEncoding]) -> std::result::Result<Encoder, ParquetError> {
+        let properties = encoding::writer_properties(&self.spec.table, &self.schema, encodings, self.spec.profile);
         let parquet_schema = ArrowSchemaConverter::new().convert(&self.schema)?;
-        let mut parquet = SerializedFileWriter::new(Pending::default(), parquet_schema.root_schema_ptr(), Arc::new(properties))?;
-        // The writer buffers: what it wrote is only in `Pending`, where offsets are counted, once it is flushed.
+        let mut parquet = SerializedFileWriter::new(OutputBuffer::default(), parquet_schema.root_schema_ptr(), Arc::new(properties))?;
+        // Flush the library's internal buffer, so that all bytes are in the `OutputBuffer` that
+        // offsets refer to.
         parquet.flush()?;
         let factory = ArrowRowGroupWriterFactory::new(&parquet, self.schema.clone());
-        let tags = self.new.table.tags().len();
-        let tag_compression = encoding::compression(self.new.effort, Some(ColumnKind::Tag { position: 0 }));
+        let tags = self.spec.table.tags().len();
+        let tag_compression = encoding::compression(self.spec.profile, Some(ColumnKind::Tag { position: 0 }));
         Ok(Encoder { parquet, factory, group: Vec::new(), group_rows: 0, tags, tag_compression })
     }
 
@@ -297,41 +304,41 @@ impl FileWriter {
             let rows = rows_within(batch, start, rows, BATCH_BYTES);
             let encoded = encoder.append(&self.schema, &batch.slice(start, rows));
             let full = encoder.is_full();
-            encoded.map_err(|e| self.refused(e))?;
+            encoded.map_err(|e| self.encode_error(e))?;
             if full {
-                self.end_group()?;
+                self.finish_row_group()?;
             }
             start += rows;
         }
         Ok(())
     }
 
-    /// Closes the row group and hands its bytes to the disk.
-    fn end_group(&mut self) -> Result<()> {
+    /// Closes the row group and writes it to the file.
+    fn finish_row_group(&mut self) -> Result<()> {
         let encoder = self.encoder.as_mut().expect("encodings are chosen");
-        // The library holds some bytes back: only it knows how far it is.
+        // The library buffers some bytes, so only it knows the current offset.
         let start = encoder.parquet.bytes_written() as u64;
-        let ended = encoder.end_group(start);
-        let ranges = ended.map_err(|e| self.refused(e))?;
-        let pending = self.take_pending();
+        let result = encoder.finish_row_group(start);
+        let ranges = result.map_err(|e| self.encode_error(e))?;
+        let buffer = self.take_buffer();
         for (offset, len) in ranges {
             let at = (offset - self.written) as usize;
-            self.pages.push(Page { offset, len, sum: xxh3_64(&pending[at..at + len as usize]) });
+            self.pages.push(PageChecksum { offset, len, checksum: xxh3_64(&buffer[at..at + len as usize]) });
         }
-        self.write_out(&pending)?;
-        self.give_back(pending);
+        self.write_out(&buffer)?;
+        self.recycle_buffer(buffer);
         Ok(())
     }
 
-    fn take_pending(&mut self) -> Vec<u8> {
+    fn take_buffer(&mut self) -> Vec<u8> {
         self.encoder.as_mut().map(|e| std::mem::take(&mut e.parquet.inner_mut().0)).unwrap_or_default()
     }
 
-    /// Lets the next row group use the same memory.
-    fn give_back(&mut self, mut pending: Vec<u8>) {
-        pending.clear();
+    /// Returns the buffer for reuse by the next row group.
+    fn recycle_buffer(&mut self, mut buffer: Vec<u8>) {
+        buffer.clear();
         if let Some(encoder) = &mut self.encoder {
-            encoder.parquet.inner_mut().0 = pending;
+            encoder.parquet.inner_mut().0 = buffer;
         }
     }
 
@@ -343,63 +350,69 @@ impl FileWriter {
         Ok(())
     }
 
-    fn refused(&self, error: ParquetError) -> Error {
-        Error::Parquet { doing: "encode", path: self.path.clone(), message: error.to_string() }
+    fn encode_error(&self, error: ParquetError) -> Error {
+        Error::Parquet { operation: "encode", path: self.path.clone(), message: error.to_string() }
     }
 
-    /// Ends the file, syncs it, reads it back and compares. Its folder is not synced yet: see [`ParquetFiles::sync_folders`].
+    /// Finishes and syncs the file, then reads it back to verify it. The caller must still sync its
+    /// directory with [`ParquetFiles::sync_dirs`].
+    ///
+    /// # Errors
+    ///
+    /// On any error, the file is removed.
     pub fn finish(mut self) -> Result<FileMeta> {
-        assert!(self.rows > 0, "a file has rows");
-        self.let_go()?;
+        assert!(self.rows > 0, "a file must have rows");
+        self.flush_row_group()?;
         let tail_start = self.written;
         let table = pages::encode(&self.pages);
         let encoder = self.encoder.as_mut().expect("encodings are chosen");
-        let ended = encoder.end_file(&table, tail_start, &self.new);
-        ended.map_err(|e| self.refused(e))?;
-        let tail = self.take_pending();
+        let result = encoder.finish_file(&table, tail_start, &self.spec);
+        result.map_err(|e| self.encode_error(e))?;
+        let tail = self.take_buffer();
         let tail_checksum = xxh3_64(&tail);
         self.write_out(&tail)?;
         let mut file = self.file.take().expect("the file is open until it is finished");
-        // A failed sync says nothing about what is on disk, but nothing names this file yet: it is removed and written anew.
+        // A failed sync is not fatal here: nothing references the file yet, so it is removed and
+        // rewritten.
         let synced = file.sync().map_err(|e| Error::io("sync", &self.path, e));
         drop(file);
         let meta = FileMeta {
-            path: self.relative.clone(),
-            database: self.new.table.database,
-            table: self.new.table.id,
-            day: self.new.day,
+            path: self.relative_path.clone(),
+            database: self.spec.table.database,
+            table: self.spec.table.id,
+            day: self.spec.day,
             days: Some(std::mem::take(&mut self.days)),
-            level: self.new.level,
-            from: self.new.from,
-            to: self.new.to,
+            level: self.spec.level,
+            from: self.spec.from,
+            to: self.spec.to,
             rows: self.rows,
             bytes: self.written,
             checksum: self.hash.digest(),
             tail_bytes: tail.len() as u64,
             tail_checksum,
-            min_time: self.times.0,
-            max_time: self.times.1,
-            min_key: at_least(std::mem::take(&mut self.keys.0), MAX_BOUND_BYTES),
-            max_key: at_most(std::mem::take(&mut self.keys.1), MAX_BOUND_BYTES),
-            schema_version: self.new.table.version,
-            range_version: self.new.range_version,
+            min_time: self.time_range.0,
+            max_time: self.time_range.1,
+            min_key: lower_bound(std::mem::take(&mut self.key_range.0), MAX_BOUND_BYTES),
+            max_key: upper_bound(std::mem::take(&mut self.key_range.1), MAX_BOUND_BYTES),
+            schema_version: self.spec.table.version,
+            range_version: self.spec.range_version,
         };
         let verified = synced.and_then(|()| self.files.verify(&meta));
         if let Err(error) = verified {
             self.remove();
             return Err(error);
         }
-        // From here on the file is the caller's: dropping the writer leaves it.
-        self.relative.clear();
+        // The caller now owns the file, so `drop` must not remove it.
+        self.relative_path.clear();
         Ok(meta)
     }
 
     fn remove(&mut self) {
         drop(self.file.take());
-        if !self.relative.is_empty() {
-            self.relative.clear();
-            if let Err(error) = self.files.disk.remove(&self.path) {
-                tracing::warn!(path = %self.path.display(), %error, "could not remove an unfinished file; the next start does");
+        if !self.relative_path.is_empty() {
+            self.relative_path.clear();
+            if let Err(error) = self.files.fs.remove(&self.path) {
+                tracing::warn!(path = %self.path.display(), %error, "could not remove unfinished file; will retry at next start");
             }
         }
     }
@@ -414,7 +427,7 @@ impl Drop for FileWriter {
 impl Encoder {
     fn append(&mut self, schema: &Schema, batch: &RecordBatch) -> std::result::Result<(), ParquetError> {
         if self.group.is_empty() {
-            self.begin_group()?;
+            self.start_row_group()?;
         }
         for ((field, array), writer) in schema.fields().iter().zip(batch.columns()).zip(&mut self.group) {
             match writer {
@@ -430,25 +443,26 @@ impl Encoder {
         Ok(())
     }
 
-    fn begin_group(&mut self) -> std::result::Result<(), ParquetError> {
+    fn start_row_group(&mut self) -> std::result::Result<(), ParquetError> {
         let schema = self.parquet.schema_descr();
         let writers = self.factory.create_column_writers(self.parquet.flushed_row_groups().len())?;
         self.group = (writers.into_iter().enumerate())
             .map(|(leaf, writer)| match (1..=self.tags).contains(&leaf) {
-                true => ColumnWriter::Tag(TagColumn::new(schema.column(leaf), self.tag_compression)),
+                true => ColumnWriter::Tag(TagEncoder::new(schema.column(leaf), self.tag_compression)),
                 false => ColumnWriter::Other(Box::new(writer)),
             })
             .collect();
         Ok(())
     }
 
-    /// Whether the row group has to end.
+    /// Returns whether the row group has reached a size limit.
     fn is_full(&self) -> bool {
-        let long = |writer: &ColumnWriter| matches!(writer, ColumnWriter::Tag(tag) if tag.dictionary_bytes() >= MAX_TAG_BYTES);
-        self.group_rows == ROW_GROUP_ROWS || self.group.iter().any(long) || self.group_bytes() >= ROW_GROUP_BYTES
+        let has_large_dictionary =
+            |writer: &ColumnWriter| matches!(writer, ColumnWriter::Tag(tag) if tag.dictionary_bytes() >= MAX_TAG_BYTES);
+        self.group_rows == ROW_GROUP_ROWS || self.group.iter().any(has_large_dictionary) || self.group_bytes() >= ROW_GROUP_BYTES
     }
 
-    /// Bytes of the row group at hand.
+    /// Returns the bytes buffered for the current row group.
     fn group_bytes(&self) -> usize {
         let bytes = self.group.iter().map(|writer| match writer {
             ColumnWriter::Tag(tag) => tag.memory_bytes(),
@@ -457,8 +471,9 @@ impl Encoder {
         bytes.sum()
     }
 
-    /// Closes the row group, which begins at byte `start` of the file, and gives the place of each of its pages.
-    fn end_group(&mut self, start: u64) -> std::result::Result<Vec<(u64, u32)>, ParquetError> {
+    /// Closes the row group, which starts at file offset `start`. Returns the offset and length of
+    /// each page.
+    fn finish_row_group(&mut self, start: u64) -> std::result::Result<Vec<(u64, u32)>, ParquetError> {
         let mut ranges = Vec::new();
         let mut row_group = self.parquet.next_row_group()?;
         let mut at = start;
@@ -487,14 +502,14 @@ impl Encoder {
         Ok(ranges)
     }
 
-    fn end_file(&mut self, table: &[u8], tail_start: u64, new: &NewFile) -> std::result::Result<(), ParquetError> {
-        let facts = [
-            (pages::KEY, tail_start.to_string()),
-            ("alluvium.database", new.database.to_string()),
-            ("alluvium.table", new.table.name.to_string()),
-            ("alluvium.log", format!("{}..={}", new.from, new.to)),
+    fn finish_file(&mut self, table: &[u8], tail_start: u64, spec: &FileSpec) -> std::result::Result<(), ParquetError> {
+        let key_values = [
+            (pages::FOOTER_KEY, tail_start.to_string()),
+            ("alluvium.database", spec.database.to_string()),
+            ("alluvium.table", spec.table.name.to_string()),
+            ("alluvium.log", format!("{}..={}", spec.from, spec.to)),
         ];
-        for (key, value) in facts {
+        for (key, value) in key_values {
             self.parquet.append_key_value_metadata(KeyValue::new(key.to_owned(), value));
         }
         self.parquet.write_all(table)?;
@@ -503,7 +518,8 @@ impl Encoder {
     }
 }
 
-/// The sizes of a column chunk's pages in order, that of its dictionary first if it has one.
+/// Returns the page sizes of a column chunk in order, starting with the dictionary page if there is
+/// one.
 fn page_sizes(chunk: &ColumnCloseResult) -> std::result::Result<Vec<u32>, ParquetError> {
     let index = chunk.offset_index.as_ref().ok_or(ParquetError::General("no offset index".to_owned()))?;
     let pages = index.page_locations().iter().map(|p| p.compressed_page_size as u32);
@@ -511,31 +527,32 @@ fn page_sizes(chunk: &ColumnCloseResult) -> std::result::Result<Vec<u32>, Parque
     Ok((dictionary > 0).then_some(dictionary as u32).into_iter().chain(pages).collect())
 }
 
-/// Shortens the bounds of an edit's files where they are so many that it would not fit a record of the log. Such files are small, and
-/// reading one in vain costs little. Days that are too many are left out likewise.
-pub(crate) fn shorten_bounds(files: &mut [FileMeta]) {
-    let bytes = (EDIT_BOUND_BYTES / (2 * files.len()).max(1)).max(1);
-    let mut days_left = EDIT_DAYS;
+/// Truncates the key bounds of an edit's files, and omits excess day lists, so that the edit fits
+/// in one WAL record. With so many files each is small, so the weaker pruning costs little.
+pub(crate) fn truncate_bounds(files: &mut [FileMeta]) {
+    let bytes = (MAX_EDIT_BOUND_BYTES / (2 * files.len()).max(1)).max(1);
+    let mut days_left = MAX_EDIT_DAYS;
     for file in files {
         match days_left.checked_sub(file.days.as_ref().map_or(0, Vec::len)) {
-            Some(left) => days_left = left,
+            Some(remaining) => days_left = remaining,
             None => file.days = None,
         }
-        file.min_key = at_least(std::mem::take(&mut file.min_key), bytes);
-        file.max_key = at_most(std::mem::take(&mut file.max_key), bytes);
+        file.min_key = lower_bound(std::mem::take(&mut file.min_key), bytes);
+        file.max_key = upper_bound(std::mem::take(&mut file.max_key), bytes);
     }
 }
 
-/// A bound of at most so many bytes that no key of the file comes before: manifests do not grow with what devices are called.
-fn at_least(mut smallest: Vec<u8>, bytes: usize) -> Vec<u8> {
+/// Returns a lower bound of at most `bytes` bytes, so that manifest size does not depend on the
+/// length of tag values.
+fn lower_bound(mut smallest: Vec<u8>, bytes: usize) -> Vec<u8> {
     smallest.truncate(bytes);
     smallest
 }
 
-/// A bound that no key of the file comes after: the next key of so many bytes, where the largest has more.
-fn at_most(mut largest: Vec<u8>, bytes: usize) -> Vec<u8> {
+/// Returns an upper bound of at most `bytes` bytes: the key itself, or the successor of its prefix.
+fn upper_bound(mut largest: Vec<u8>, bytes: usize) -> Vec<u8> {
     if largest.len() > bytes {
-        // Every key begins with the number of its first component, so there is a byte to count up.
+        // Every key starts with a small marker byte, so there is always a byte to increment.
         let last = largest[..bytes].iter().rposition(|byte| *byte < u8::MAX).unwrap_or(0);
         largest.truncate(last + 1);
         largest[last] = largest[last].saturating_add(1);
@@ -548,27 +565,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn days_beyond_those_of_one_edit_become_all_from_the_first_to_the_last() {
+    fn omitted_day_list_falls_back_to_the_full_time_range() {
         let days: Vec<i32> = (0..100_000).step_by(2).collect();
         let (min_time, max_time) = (0, 99_998 * model::Timestamp::DAY);
         let mut files =
             vec![FileMeta { day: None, days: Some(days.clone()), min_time, max_time, ..crate::manifest::tests::file("f", 0, 1..=9) }; 30];
-        shorten_bounds(&mut files);
-        assert!(files.iter().flat_map(|file| &file.days).map(Vec::len).sum::<usize>() <= EDIT_DAYS);
+        truncate_bounds(&mut files);
+        assert!(files.iter().flat_map(|file| &file.days).map(Vec::len).sum::<usize>() <= MAX_EDIT_DAYS);
         let json = serde_json::to_string(&files[29]).unwrap();
         assert!(json.contains(r#""days":null"#) && serde_json::from_str::<FileMeta>(&json).unwrap() == files[29], "{json}");
         assert_eq!((&*files[0].days(), files[29].days().len()), (&*days, 99_999));
     }
 
     #[test]
-    fn bounds_of_long_keys_are_short_and_hold_them() {
+    fn truncated_bounds_are_short_and_enclose_the_key() {
         for key in [vec![1, 7], [&[1u8][..], &[9; 5_000]].concat(), [&[1u8][..], &[255; 5_000]].concat()] {
             for bytes in [1, 20, MAX_BOUND_BYTES] {
-                let (min, max) = (at_least(key.clone(), bytes), at_most(key.clone(), bytes));
+                let (min, max) = (lower_bound(key.clone(), bytes), upper_bound(key.clone(), bytes));
                 assert!(min <= key && key <= max, "{min:?} {max:?}");
                 assert!(min.len() <= bytes && max.len() <= bytes);
             }
         }
-        assert_eq!((at_least(vec![1, 7], 2), at_most(vec![1, 7], 2)), (vec![1, 7], vec![1, 7]));
+        assert_eq!((lower_bound(vec![1, 7], 2), upper_bound(vec![1, 7], 2)), (vec![1, 7], vec![1, 7]));
     }
 }

@@ -1,42 +1,43 @@
-//! Which parts are known, and how many rows were stored of each.
+//! The lookup index of the idempotency table.
 
 use std::collections::VecDeque;
 
 use hashbrown::HashMap;
 use hashbrown::hash_map::Entry;
 
-/// Parts by who numbered them, and their number.
+/// Maps (producer id, sequence) to the number of rows stored.
 #[derive(Clone, Debug)]
-pub(super) enum Known {
-    /// Those of ingest nodes, which number all their parts in order: a new one goes to the end or near it, the oldest leaves from
-    /// the front. A table of 100,000 parts that is looked up by hash misses the cache thrice a write.
+pub(super) enum DedupIndex {
+    /// For ingest nodes, which number their writes sequentially: inserts are at or near the back
+    /// and evictions at the front. A hash table of 100,000 writes would cost three cache misses per
+    /// write.
     Ordered(HashMap<u128, VecDeque<(u64, u32)>>),
-    /// Those of requests with a key, each the only one of its origin.
-    Single(HashMap<(u128, u64), u32>),
+    /// For requests with an idempotency key, each of which has its own producer id.
+    Hashed(HashMap<(u128, u64), u32>),
 }
 
-impl Known {
-    /// How many rows were stored of a part.
-    pub(super) fn rows(&self, origin: u128, sequence: u64) -> Option<u32> {
+impl DedupIndex {
+    /// Returns the number of rows that a write stored.
+    pub(super) fn rows(&self, producer_id: u128, sequence: u64) -> Option<u32> {
         match self {
-            Known::Ordered(origins) => {
-                let parts = origins.get(&origin)?;
-                place(parts, sequence).ok().map(|at| parts[at].1)
+            DedupIndex::Ordered(producers) => {
+                let writes = producers.get(&producer_id)?;
+                search(writes, sequence).ok().map(|position| writes[position].1)
             }
-            Known::Single(parts) => parts.get(&(origin, sequence)).copied(),
+            DedupIndex::Hashed(writes) => writes.get(&(producer_id, sequence)).copied(),
         }
     }
 
-    /// Adds a part; `false` if it is known already.
-    pub(super) fn add(&mut self, origin: u128, sequence: u64, rows: u32) -> bool {
+    /// Inserts a write. Returns `false` if it is already present.
+    pub(super) fn insert(&mut self, producer_id: u128, sequence: u64, rows: u32) -> bool {
         match self {
-            Known::Ordered(origins) => {
-                let parts = origins.entry(origin).or_default();
-                let Err(at) = place(parts, sequence) else { return false };
-                parts.insert(at, (sequence, rows));
+            DedupIndex::Ordered(producers) => {
+                let writes = producers.entry(producer_id).or_default();
+                let Err(position) = search(writes, sequence) else { return false };
+                writes.insert(position, (sequence, rows));
                 true
             }
-            Known::Single(parts) => match parts.entry((origin, sequence)) {
+            DedupIndex::Hashed(writes) => match writes.entry((producer_id, sequence)) {
                 Entry::Vacant(entry) => {
                     entry.insert(rows);
                     true
@@ -46,31 +47,31 @@ impl Known {
         }
     }
 
-    /// Forgets a part.
-    pub(super) fn remove(&mut self, origin: u128, sequence: u64) {
+    /// Removes a write.
+    pub(super) fn remove(&mut self, producer_id: u128, sequence: u64) {
         match self {
-            Known::Ordered(origins) => {
-                let Entry::Occupied(mut parts) = origins.entry(origin) else { return };
-                if let Ok(at) = place(parts.get(), sequence) {
-                    parts.get_mut().remove(at);
+            DedupIndex::Ordered(producers) => {
+                let Entry::Occupied(mut writes) = producers.entry(producer_id) else { return };
+                if let Ok(position) = search(writes.get(), sequence) {
+                    writes.get_mut().remove(position);
                 }
-                if parts.get().is_empty() {
-                    parts.remove();
+                if writes.get().is_empty() {
+                    writes.remove();
                 }
             }
-            Known::Single(parts) => {
-                parts.remove(&(origin, sequence));
+            DedupIndex::Hashed(writes) => {
+                writes.remove(&(producer_id, sequence));
             }
         }
     }
 }
 
-/// Where a number stands, or where it belongs.
-fn place(parts: &VecDeque<(u64, u32)>, sequence: u64) -> Result<usize, usize> {
-    match (parts.front(), parts.back()) {
-        (_, Some(&(last, _))) if last < sequence => Err(parts.len()),
+/// Returns the position of `sequence`, or the position at which to insert it.
+fn search(writes: &VecDeque<(u64, u32)>, sequence: u64) -> Result<usize, usize> {
+    match (writes.front(), writes.back()) {
+        (_, Some(&(last, _))) if last < sequence => Err(writes.len()),
         (Some(&(first, _)), _) if first == sequence => Ok(0),
-        _ => parts.binary_search_by_key(&sequence, |part| part.0),
+        _ => writes.binary_search_by_key(&sequence, |write| write.0),
     }
 }
 
@@ -82,21 +83,21 @@ mod tests {
 
     proptest! {
         #[test]
-        fn both_kinds_know_the_same(steps in prop::collection::vec((any::<bool>(), 0u128..3, 0u64..12, 0u32..9), 0..80)) {
-            let (mut ordered, mut single) = (Known::Ordered(HashMap::new()), Known::Single(HashMap::new()));
-            for (add, origin, sequence, rows) in steps {
+        fn both_variants_agree(steps in prop::collection::vec((any::<bool>(), 0u128..3, 0u64..12, 0u32..9), 0..80)) {
+            let (mut ordered, mut hashed) = (DedupIndex::Ordered(HashMap::new()), DedupIndex::Hashed(HashMap::new()));
+            for (add, producer_id, sequence, rows) in steps {
                 if add {
-                    prop_assert_eq!(ordered.add(origin, sequence, rows), single.add(origin, sequence, rows));
+                    prop_assert_eq!(ordered.insert(producer_id, sequence, rows), hashed.insert(producer_id, sequence, rows));
                 } else {
-                    ordered.remove(origin, sequence);
-                    single.remove(origin, sequence);
+                    ordered.remove(producer_id, sequence);
+                    hashed.remove(producer_id, sequence);
                 }
-                for (origin, sequence) in (0..3).flat_map(|origin| (0..12).map(move |sequence| (origin, sequence))) {
-                    prop_assert_eq!(ordered.rows(origin, sequence), single.rows(origin, sequence));
+                for (producer_id, sequence) in (0..3).flat_map(|producer_id| (0..12).map(move |sequence| (producer_id, sequence))) {
+                    prop_assert_eq!(ordered.rows(producer_id, sequence), hashed.rows(producer_id, sequence));
                 }
             }
-            let Known::Ordered(origins) = &ordered else { unreachable!() };
-            prop_assert!(origins.values().all(|parts| !parts.is_empty()), "an origin without parts is forgotten");
+            let DedupIndex::Ordered(producers) = &ordered else { unreachable!() };
+            prop_assert!(producers.values().all(|writes| !writes.is_empty()), "a producer without writes is removed");
         }
     }
 }

@@ -1,75 +1,75 @@
-//! Sources that have rows for a request: which of them overlap, and their rows as one.
+//! Scan sources: grouping by overlap, and reading the groups as one stream.
 
 use std::sync::Arc;
 
 use arrow::compute::concat_batches;
 use arrow::record_batch::RecordBatch;
 
-use super::{Rows, ScanColumn, ScanRequest, within};
+use super::{BatchIter, ScanColumn, ScanRequest, filter_by_hash_range};
 use crate::Result;
-use crate::batch_bytes::{BATCH_BYTES, bytes_of, trimmed};
+use crate::batch_bytes::{BATCH_BYTES, compact_batch, estimate_batch_bytes};
 use crate::manifest::FileMeta;
-use crate::memtable::Sorted;
+use crate::memtable::SortedRows;
 use crate::merge::{layout, merge};
 use crate::parquet_file::ParquetFiles;
 use crate::range::HashRange;
 
-/// What the batches of all sources of one merge hold together, in whole ones.
-pub(super) const WHOLE_BATCHES: usize = 8;
-/// And the least that one of them has.
-const LEAST_ROWS: usize = 64;
+/// Total size of the input batches of one merge, in multiples of the requested batch size.
+pub(super) const MERGE_INPUT_BATCHES: usize = 8;
+/// Minimum number of rows in an input batch of a merge.
+const MIN_MERGE_INPUT_ROWS: usize = 64;
 
-/// Something that has rows for a request.
-pub(super) struct Part {
-    pub(super) source: Source,
-    /// `Some`: it is from before a split, and only rows in this range are the shard's.
-    pub(super) within: Option<HashRange>,
+/// A file or memtable that may have rows for a request.
+pub(super) struct ScanSource {
+    pub(super) data: SourceData,
+    /// Set if the source predates a split. Only rows in this range belong to the shard.
+    pub(super) hash_filter: Option<HashRange>,
 }
 
-pub(super) enum Source {
+pub(super) enum SourceData {
     File(Arc<FileMeta>),
-    Memory(Sorted),
+    Memory(SortedRows),
 }
 
-impl Part {
-    pub(super) fn keys(&self) -> (Vec<u8>, Vec<u8>) {
-        let (min, max) = match &self.source {
-            Source::File(file) => (file.min_key.as_slice(), file.max_key.as_slice()),
-            Source::Memory(rows) => rows.keys().expect("only sources with rows are asked"),
+impl ScanSource {
+    pub(super) fn key_range(&self) -> (Vec<u8>, Vec<u8>) {
+        let (min, max) = match &self.data {
+            SourceData::File(file) => (file.min_key.as_slice(), file.max_key.as_slice()),
+            SourceData::Memory(rows) => rows.key_range().expect("memtable sources are never empty"),
         };
         (min.to_vec(), max.to_vec())
     }
 
-    pub(super) fn times(&self) -> (i64, i64) {
-        match &self.source {
-            Source::File(file) => (file.min_time, file.max_time),
-            Source::Memory(rows) => rows.times(),
+    pub(super) fn time_range(&self) -> (i64, i64) {
+        match &self.data {
+            SourceData::File(file) => (file.min_time, file.max_time),
+            SourceData::Memory(rows) => rows.time_range(),
         }
     }
 
-    /// Its rows; laid out for a merge if it is from before a split.
-    pub(super) fn read(self, parquet: &Arc<ParquetFiles>, request: &ScanRequest) -> Result<Rows> {
-        let rows: Rows = match self.source {
-            Source::File(file) => {
+    /// Reads the source. If it predates a split, the request must use the merge layout.
+    pub(super) fn read(self, parquet: &Arc<ParquetFiles>, request: &ScanRequest) -> Result<BatchIter> {
+        let rows: BatchIter = match self.data {
+            SourceData::File(file) => {
                 let rows = parquet.scan(&file, request)?;
-                Box::new(Pinned { rows, _file: file })
+                Box::new(PinnedFileScan { rows, _file: file })
             }
-            Source::Memory(rows) => rows.read(request),
+            SourceData::Memory(rows) => rows.read(request),
         };
-        Ok(match self.within {
-            Some(range) => within(range, &request.table, rows),
+        Ok(match self.hash_filter {
+            Some(range) => filter_by_hash_range(range, &request.table, rows),
             None => rows,
         })
     }
 }
 
-/// A file's rows; the file stays on disk until they are dropped.
-struct Pinned {
-    rows: Rows,
+/// A file scan that keeps the file on disk until it is dropped.
+struct PinnedFileScan {
+    rows: BatchIter,
     _file: Arc<FileMeta>,
 }
 
-impl Iterator for Pinned {
+impl Iterator for PinnedFileScan {
     type Item = Result<RecordBatch>;
 
     fn next(&mut self) -> Option<Self::Item> {
@@ -77,37 +77,39 @@ impl Iterator for Pinned {
     }
 }
 
-/// Groups of parts whose ranges of series keys, or of times, overlap, in order of these; the parts of a group in order of writes.
-pub(super) fn overlapping<T: Ord>(parts: Vec<Part>, range: impl Fn(&Part) -> (T, T)) -> Vec<Vec<Part>> {
-    let mut by_range: Vec<_> = parts.into_iter().enumerate().map(|(order, part)| (range(&part), (order, part))).collect();
+/// Groups sources whose key or time ranges overlap. Groups are sorted by range, and the sources in
+/// a group are in write order.
+pub(super) fn group_overlapping<T: Ord>(sources: Vec<ScanSource>, range: impl Fn(&ScanSource) -> (T, T)) -> Vec<Vec<ScanSource>> {
+    let mut by_range: Vec<_> = sources.into_iter().enumerate().map(|(order, source)| (range(&source), (order, source))).collect();
     by_range.sort_by(|(a, _), (b, _)| a.cmp(b));
-    let mut groups: Vec<Vec<(usize, Part)>> = Vec::new();
-    let mut reach: Option<T> = None;
-    for ((min, max), part) in by_range {
-        if reach.as_ref().is_none_or(|reach| min > *reach) {
+    let mut groups: Vec<Vec<(usize, ScanSource)>> = Vec::new();
+    let mut group_end: Option<T> = None;
+    for ((min, max), source) in by_range {
+        if group_end.as_ref().is_none_or(|group_end| min > *group_end) {
             groups.push(Vec::new());
         }
-        reach = reach.max(Some(max));
-        groups.last_mut().expect("pushed above").push(part);
+        group_end = group_end.max(Some(max));
+        groups.last_mut().expect("pushed above").push(source);
     }
     groups
         .into_iter()
         .map(|mut group| {
             group.sort_by_key(|(order, _)| *order);
-            group.into_iter().map(|(_, part)| part).collect()
+            group.into_iter().map(|(_, source)| source).collect()
         })
         .collect()
 }
 
-/// The rows of one group after the other. A group is opened when the one before it has ended: open files and memory are those
-/// of one group.
-pub(super) fn read_groups(groups: Vec<Vec<Part>>, parquet: Arc<ParquetFiles>, request: ScanRequest) -> Rows {
-    one_after_the_other(groups.into_iter().map(move |group| read_group(group, &parquet, &request)))
+/// Reads the groups sequentially. Only one group is open at a time, which limits open files and
+/// memory.
+pub(super) fn read_groups(groups: Vec<Vec<ScanSource>>, parquet: Arc<ParquetFiles>, request: ScanRequest) -> BatchIter {
+    chain_streams(groups.into_iter().map(move |group| read_group(group, &parquet, &request)))
 }
 
-/// The rows of all these, each opened when the one before has ended. After an error there is nothing more.
-pub(crate) fn one_after_the_other(mut all: impl Iterator<Item = Result<Rows>> + Send + 'static) -> Rows {
-    let mut current: Option<Rows> = None;
+/// Concatenates streams, opening each when the previous one ends. The result ends after the first
+/// error.
+pub(crate) fn chain_streams(mut streams: impl Iterator<Item = Result<BatchIter>> + Send + 'static) -> BatchIter {
+    let mut current: Option<BatchIter> = None;
     let mut failed = false;
     Box::new(std::iter::from_fn(move || {
         while !failed {
@@ -116,7 +118,7 @@ pub(crate) fn one_after_the_other(mut all: impl Iterator<Item = Result<Rows>> + 
                 return Some(batch);
             }
             current = None;
-            match all.next()? {
+            match streams.next()? {
                 Ok(rows) => current = Some(rows),
                 Err(error) => {
                     failed = true;
@@ -128,46 +130,49 @@ pub(crate) fn one_after_the_other(mut all: impl Iterator<Item = Result<Rows>> + 
     }))
 }
 
-/// The same rows, where batches of few rows become one: of a device that reports now and then each day has some.
-pub(super) fn few_together(rows: Rows, batch_rows: usize) -> Rows {
+/// Coalesces small batches. A device that reports rarely yields one small batch per day.
+pub(super) fn coalesce_batches(rows: BatchIter, batch_rows: usize) -> BatchIter {
     let mut rows = rows.peekable();
     Box::new(std::iter::from_fn(move || {
         let first = match rows.next()? {
             Ok(first) if first.num_rows() < batch_rows / 2 => first,
-            whole => return Some(whole),
+            other => return Some(other),
         };
-        let (mut count, mut bytes) = (first.num_rows(), bytes_of(&first));
-        let mut few = vec![first];
+        let (mut count, mut bytes) = (first.num_rows(), estimate_batch_bytes(&first));
+        let mut batches = vec![first];
         while count < batch_rows / 2
             && let Some(Ok(next)) = rows.next_if(|next| {
-                next.as_ref().is_ok_and(|next| count + next.num_rows() <= batch_rows && bytes + bytes_of(next) <= BATCH_BYTES)
+                next.as_ref().is_ok_and(|next| count + next.num_rows() <= batch_rows && bytes + estimate_batch_bytes(next) <= BATCH_BYTES)
             })
         {
             count += next.num_rows();
-            bytes += bytes_of(&next);
-            few.push(next);
+            bytes += estimate_batch_bytes(&next);
+            batches.push(next);
         }
-        // Each names the page that its texts are in, and whoever counts memory would count that as often.
-        Some(Ok(trimmed(concat_batches(&few[0].schema(), &few).expect("batches of one scan have one schema"))))
+        // Each input references the page that holds its strings, so memory accounting would count
+        // the page repeatedly.
+        Some(Ok(compact_batch(concat_batches(&batches[0].schema(), &batches).expect("batches of one scan have one schema"))))
     }))
 }
 
-fn read_group(mut group: Vec<Part>, parquet: &Arc<ParquetFiles>, request: &ScanRequest) -> Result<Rows> {
-    if group.len() == 1 && group[0].within.is_none() {
+fn read_group(mut group: Vec<ScanSource>, parquet: &Arc<ParquetFiles>, request: &ScanRequest) -> Result<BatchIter> {
+    if group.len() == 1 && group[0].hash_filter.is_none() {
         return group.swap_remove(0).read(parquet, request);
     }
-    let whole = ScanRequest { batch_rows: rows_of_each(request.batch_rows, group.len()), ..for_merge(request) };
-    let sources = group.into_iter().map(|part| part.read(parquet, &whole)).collect::<Result<Vec<Rows>>>()?;
-    Ok(merge(&whole.table, &whole.projection, &request.projection, sources, request.batch_rows))
+    let input_request = ScanRequest { batch_rows: merge_input_rows(request.batch_rows, group.len()), ..merge_request(request) };
+    let sources = group.into_iter().map(|source| source.read(parquet, &input_request)).collect::<Result<Vec<BatchIter>>>()?;
+    Ok(merge(&input_request.table, &input_request.projection, &request.projection, sources, request.batch_rows))
 }
 
-/// Of how many rows the batches of each source are where so many are merged: together they hold no more than a few whole ones.
-pub(super) fn rows_of_each(batch_rows: usize, sources: usize) -> usize {
-    (batch_rows * WHOLE_BATCHES / sources.max(WHOLE_BATCHES)).max(LEAST_ROWS.min(batch_rows))
+/// Returns the input batch size for a merge of `sources` sources, such that all inputs together
+/// hold only a few full batches.
+pub(super) fn merge_input_rows(batch_rows: usize, sources: usize) -> usize {
+    (batch_rows * MERGE_INPUT_BATCHES / sources.max(MERGE_INPUT_BATCHES)).max(MIN_MERGE_INPUT_ROWS.min(batch_rows))
 }
 
-/// The request with the columns that merging needs: time, all tags, and of the fields those that were asked for.
-pub(super) fn for_merge(request: &ScanRequest) -> ScanRequest {
+/// Returns the request with the projection that merging needs: time, all tags and the requested
+/// fields.
+pub(super) fn merge_request(request: &ScanRequest) -> ScanRequest {
     let mut fields = Vec::new();
     for column in &request.projection {
         if let ScanColumn::Column(id) = *column

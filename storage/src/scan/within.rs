@@ -1,4 +1,5 @@
-//! Leaves out the rows of series that are another shard's since a split: files and memtables from before hold both halves.
+//! Filters out series that belong to another shard. Files and memtables that predate a split
+//! contain both halves.
 
 use arrow::array::BooleanArray;
 use arrow::buffer::BooleanBuffer;
@@ -6,33 +7,34 @@ use arrow::compute::filter_record_batch;
 use arrow::record_batch::RecordBatch;
 use model::{DatabaseId, TableSchema, routing_hash};
 
-use super::Rows;
+use super::BatchIter;
 use crate::Result;
 use crate::key_columns::KeyColumns;
-use crate::merge::Runs;
+use crate::merge::SeriesRuns;
 use crate::range::HashRange;
 
-/// Of rows laid out as [`crate::merge::layout`] says, those whose routing hash lies in the range.
-pub(crate) fn within(range: HashRange, table: &TableSchema, rows: Rows) -> Rows {
-    Box::new(Within { range, database: table.database, tags: KeyColumns::of(table), rows })
+/// Keeps the rows whose routing hash is in `range`. The input must be laid out by
+/// [`crate::merge::layout`].
+pub(crate) fn filter_by_hash_range(range: HashRange, table: &TableSchema, rows: BatchIter) -> BatchIter {
+    Box::new(HashRangeFilter { range, database: table.database, tags: KeyColumns::for_table(table), rows })
 }
 
-struct Within {
+struct HashRangeFilter {
     range: HashRange,
     database: DatabaseId,
     tags: KeyColumns,
-    rows: Rows,
+    rows: BatchIter,
 }
 
-impl Within {
-    /// `None`: no row is left.
-    fn narrow(&self, batch: RecordBatch) -> Option<RecordBatch> {
-        let runs = Runs::with_keys(&batch, self.tags);
-        let kept: Vec<bool> = (0..runs.len()).map(|run| self.range.contains(routing_hash(self.database, runs.key(run)))).collect();
-        if kept.iter().all(|kept| *kept) {
+impl HashRangeFilter {
+    /// Filters one batch. Returns `None` if no rows remain.
+    fn filter_batch(&self, batch: RecordBatch) -> Option<RecordBatch> {
+        let runs = SeriesRuns::with_keys(&batch, self.tags);
+        let keep: Vec<bool> = (0..runs.len()).map(|run| self.range.contains(routing_hash(self.database, runs.key(run)))).collect();
+        if keep.iter().all(|keep| *keep) {
             return (batch.num_rows() > 0).then_some(batch);
         }
-        if kept.iter().all(|kept| !kept) {
+        if keep.iter().all(|keep| !keep) {
             return None;
         }
         let mut run = 0;
@@ -40,20 +42,20 @@ impl Within {
             while row >= runs.end(run) {
                 run += 1;
             }
-            kept[run]
+            keep[run]
         });
         Some(filter_record_batch(&batch, &BooleanArray::new(bits, None)).expect("the filter is as long as the batch"))
     }
 }
 
-impl Iterator for Within {
+impl Iterator for HashRangeFilter {
     type Item = Result<RecordBatch>;
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
             match self.rows.next()? {
                 Ok(batch) => {
-                    if let Some(batch) = self.narrow(batch) {
+                    if let Some(batch) = self.filter_batch(batch) {
                         return Some(Ok(batch));
                     }
                 }

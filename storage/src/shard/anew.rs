@@ -1,8 +1,10 @@
-//! Files that nobody has any more are written anew, from what this replica reads instead of them.
+//! Rebuilds files that are lost on all replicas, from the data that this replica reads in their
+//! place.
 //!
-//! A replica that misses files when an edit is applied keeps their rows: the sealed memtables, or the inputs of the compaction. Where all
-//! that had the files are gone for ever, these rows become files again, and one more edit puts them in the place of the lost ones. A part
-//! that is being split off begins with the new ones too.
+//! A replica that is missing files when it applies an edit retains their rows: the sealed
+//! memtables, or the compaction inputs. If all replicas that had the files are permanently lost,
+//! these rows are written to new files, and another edit replaces the lost files with them. If a
+//! split is in progress, the edit also updates the child's initial manifest.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,52 +13,53 @@ use arrow::array::AsArray;
 use arrow::datatypes::TimestampNanosecondType;
 use model::{Catalog, LogIndex, TableSchema, Timestamp};
 
-use super::state::State;
-use super::{Shard, whole};
-use crate::flush::{ByDay, select};
+use super::state::ShardState;
+use super::{Shard, full_scan_request};
+use crate::flush::{DayPartitionedWriter, filter_rows};
 use crate::manifest::{FileMeta, ManifestEdit};
-use crate::parquet_file::{Effort, NewFile};
-use crate::scan::View;
-use crate::scan::view::{InMemory, LiveFiles};
+use crate::parquet_file::{EncodingProfile, FileSpec};
+use crate::scan::ReadView;
+use crate::scan::view::{LiveFiles, MemtableView};
 use crate::{Error, Result};
 
-/// A stretch of the log and days: all rows of a table in there are written anew.
-struct Gap {
+/// The log index range and the days for which all rows of a table are rewritten.
+struct RebuildExtent {
     from: LogIndex,
     to: LogIndex,
     days: BTreeSet<i32>,
 }
 
-impl Gap {
-    /// What is lost, grown until no file and no memtable lies across its edge.
-    fn around(state: &State, lost: &[&FileMeta]) -> Gap {
+impl RebuildExtent {
+    /// Returns the extent of the lost files, expanded until no file or memtable straddles its
+    /// boundary.
+    fn covering(state: &ShardState, lost: &[&FileMeta]) -> RebuildExtent {
         let (table, first) = (lost[0].table, lost[0]);
-        let mut gap = Gap { from: first.from, to: first.to, days: BTreeSet::new() };
-        lost.iter().for_each(|file| gap.take_in(file));
+        let mut extent = RebuildExtent { from: first.from, to: first.to, days: BTreeSet::new() };
+        lost.iter().for_each(|file| extent.include(file));
         loop {
-            let before = (gap.from, gap.to, gap.days.len());
-            for file in state.named().filter(|file| file.table == table) {
-                if gap.touches(file.from, file.to, &file.days()) {
-                    gap.take_in(file);
+            let before = (extent.from, extent.to, extent.days.len());
+            for file in state.manifest_files().filter(|file| file.table == table) {
+                if extent.overlaps(file.from, file.to, &file.days()) {
+                    extent.include(file);
                 }
             }
             for file in state.live_files(table) {
-                if gap.touches(file.from, file.to, &file.days()) {
-                    gap.widen(file.from, file.to);
+                if extent.overlaps(file.from, file.to, &file.days()) {
+                    extent.widen(file.from, file.to);
                 }
             }
-            for sealed in state.covered().filter(|sealed| sealed.tables.contains_key(&table)) {
-                if gap.from <= sealed.end.1 && sealed.start <= gap.to {
-                    gap.widen(sealed.start, sealed.end.1);
+            for sealed in state.flushed_memtables().filter(|sealed| sealed.tables.contains_key(&table)) {
+                if extent.from <= sealed.end.1 && sealed.start <= extent.to {
+                    extent.widen(sealed.start, sealed.end.1);
                 }
             }
-            if before == (gap.from, gap.to, gap.days.len()) {
-                return gap;
+            if before == (extent.from, extent.to, extent.days.len()) {
+                return extent;
             }
         }
     }
 
-    fn touches(&self, from: LogIndex, to: LogIndex, days: &[i32]) -> bool {
+    fn overlaps(&self, from: LogIndex, to: LogIndex, days: &[i32]) -> bool {
         from <= self.to && self.from <= to && days.iter().any(|day| self.days.contains(day))
     }
 
@@ -64,87 +67,97 @@ impl Gap {
         (self.from, self.to) = (self.from.min(from), self.to.max(to));
     }
 
-    fn take_in(&mut self, file: &FileMeta) {
+    fn include(&mut self, file: &FileMeta) {
         self.widen(file.from, file.to);
         self.days.extend(file.days().iter());
     }
 }
 
 impl Shard {
-    /// Writes files of one table anew that the manifest names and that are not here, and gives the edit to propose; `None`: none is
-    /// missing. Only for a replica that leads and knows that nobody has them. Once no file is missing, its own snapshot can be
-    /// [adopted](Shard::adopt).
-    pub fn write_anew(&self, catalog: &Catalog) -> Result<Option<ManifestEdit>> {
-        let _one_at_a_time = self.compacting.lock();
-        let (lost, gap, view, splitting) = {
+    /// Rebuilds the missing files of one table and returns the edit to propose, or `None` if no
+    /// file is missing.
+    ///
+    /// Only the leader may call this, after establishing that no replica has the files. Once none
+    /// is missing, it can [catch up](Shard::catch_up_from_snapshot) from its own snapshot.
+    pub fn rebuild_lost_files(&self, catalog: &Catalog) -> Result<Option<ManifestEdit>> {
+        let _guard = self.compaction_lock.lock();
+        let (lost, extent, view, splitting) = {
             let state = self.state.lock();
-            let lacks = state.lacks();
-            let Some(first) = lacks.first() else { return Ok(None) };
-            // Files from before a split have the rows of both halves, and those from after it are none of the other half's.
-            let splitting = state.splitting();
-            let is_before = |file: &FileMeta| splitting.is_some_and(|(split, _)| file.to <= split);
-            let range = splitting.filter(|_| is_before(first)).map_or(state.range(), |(_, before)| before);
-            let is_alike = |file: &&FileMeta| file.table == first.table && is_before(file) == is_before(first);
-            let of_table: Vec<&FileMeta> = lacks.iter().filter(is_alike).collect();
-            let gap = Gap::around(&state, &of_table);
-            let named = state.named().filter(|file| file.table == first.table && gap.touches(file.from, file.to, &file.days()));
-            let lost: Vec<FileMeta> = named.cloned().collect();
-            let within = |file: &&Arc<FileMeta>| gap.touches(file.from, file.to, &file.days());
-            let files: Vec<Arc<FileMeta>> = state.live_files(first.table).filter(within).cloned().collect();
-            let sealed = state.covered().filter(|sealed| gap.from <= sealed.start && sealed.end.1 <= gap.to);
-            let memtables = sealed.map(|sealed| InMemory { tables: sealed.tables.clone(), range_version: sealed.range_version });
+            let missing = state.missing_manifest_files();
+            let Some(first) = missing.first() else { return Ok(None) };
+            // Files from before a split contain both halves. Files from after it do not belong to
+            // the child.
+            let splitting = state.split_in_progress();
+            let is_before_split = |file: &FileMeta| splitting.is_some_and(|(split, _)| file.to <= split);
+            let range = splitting.filter(|_| is_before_split(first)).map_or(state.range(), |(_, old_range)| old_range);
+            let is_same_group = |file: &&FileMeta| file.table == first.table && is_before_split(file) == is_before_split(first);
+            let group: Vec<&FileMeta> = missing.iter().filter(is_same_group).collect();
+            let extent = RebuildExtent::covering(&state, &group);
+            let referenced =
+                state.manifest_files().filter(|file| file.table == first.table && extent.overlaps(file.from, file.to, &file.days()));
+            let lost: Vec<FileMeta> = referenced.cloned().collect();
+            let is_in_extent = |file: &&Arc<FileMeta>| extent.overlaps(file.from, file.to, &file.days());
+            let files: Vec<Arc<FileMeta>> = state.live_files(first.table).filter(is_in_extent).cloned().collect();
+            let sealed = state.flushed_memtables().filter(|sealed| extent.from <= sealed.start && sealed.end.1 <= extent.to);
+            let memtables = sealed.map(|sealed| MemtableView { tables: sealed.tables.clone(), range_version: sealed.range_version });
             let files = LiveFiles::new([(first.table, files)].into());
-            let view = View { files, memtables: memtables.collect(), range, ..self.capture_files(&state) };
-            (lost, gap, view, splitting)
+            let view = ReadView { files, memtables: memtables.collect(), range, ..self.capture_files(&state) };
+            (lost, extent, view, splitting)
         };
         let outputs = match catalog.table(lost[0].table) {
             Some((database, schema)) => {
                 let level = lost.iter().map(|file| file.level).max().unwrap_or_default();
-                let new = NewFile {
+                let spec = FileSpec {
                     database: database.name.clone(),
                     table: schema.clone(),
                     day: None,
                     level,
-                    from: gap.from,
-                    to: gap.to,
+                    from: extent.from,
+                    to: extent.to,
                     range_version: view.range.version,
-                    // Only those of a flush are packed again.
-                    effort: if level == 0 { Effort::Cheap } else { Effort::Rich },
+                    // Only level 0 files are certain to be compacted again.
+                    profile: if level == 0 { EncodingProfile::Fast } else { EncodingProfile::Compact },
                 };
-                let apart: Vec<i32> = lost.iter().filter_map(|file| file.day).collect::<BTreeSet<_>>().into_iter().collect();
-                self.write_days(&view, schema, &gap.days, ByDay::with_days(&self.parquet, new, &apart))?
+                let own_file_days: Vec<i32> = lost.iter().filter_map(|file| file.day).collect::<BTreeSet<_>>().into_iter().collect();
+                self.write_days(&view, schema, &extent.days, DayPartitionedWriter::with_days(&self.parquet, spec, &own_file_days))?
             }
-            None if catalog.has_forgotten(lost[0].table) => Vec::new(),
+            None if catalog.is_dropped(lost[0].table) => Vec::new(),
             None => {
                 let newest = Some(lost[0].schema_version);
-                return Err(Error::StaleSchema { table: format!("number {}", lost[0].table).into(), asked: 0, newest });
+                return Err(Error::StaleSchema { table: format!("id {}", lost[0].table).into(), planned: 0, newest });
             }
         };
         tracing::warn!(
             shard = %self.options.shard, table = %lost[0].table, lost = lost.len(), written = outputs.len(),
-            "files that nobody has were written anew from the rows that are here"
+            "rebuilt lost files from local data"
         );
-        self.state.lock().made(&outputs);
+        self.state.lock().stage_written(&outputs);
         let (inputs, replica) = (lost.into_iter().map(|file| file.path).collect(), self.options.replica);
         Ok(Some(match splitting {
-            Some(_) => ManifestEdit::Anew { inputs, outputs, replica },
-            // Older programs read it too.
+            Some(_) => ManifestEdit::Rebuild { inputs, outputs, replica },
+            // Outside a split, use an edit that older versions can read.
             None => ManifestEdit::Compact { inputs, outputs, replica },
         }))
     }
 
-    /// Writes a view's rows of these days.
-    fn write_days(&self, view: &View, table: &Arc<TableSchema>, days: &BTreeSet<i32>, mut out: ByDay) -> Result<Vec<FileMeta>> {
+    /// Writes the view's rows for `days` to new files.
+    fn write_days(
+        &self,
+        view: &ReadView,
+        table: &Arc<TableSchema>,
+        days: &BTreeSet<i32>,
+        mut writer: DayPartitionedWriter,
+    ) -> Result<Vec<FileMeta>> {
         let mut written = Vec::new();
-        let rows = view.scan(&whole(table)).and_then(|mut rows| {
+        let rows = view.scan(&full_scan_request(table)).and_then(|mut rows| {
             rows.try_for_each(|batch| {
                 let batch = batch?;
                 let times = batch.column(0).as_primitive::<TimestampNanosecondType>().values();
-                out.write(&select(&batch, |row| days.contains(&Timestamp(times[row]).day())))
+                writer.write(&filter_rows(&batch, |row| days.contains(&Timestamp(times[row]).day())))
             })
         });
-        let done = rows.and_then(|()| out.finish(&mut written)).and_then(|()| self.parquet.sync_folders(&written));
-        if let Err(error) = done {
+        let result = rows.and_then(|()| writer.finish(&mut written)).and_then(|()| self.parquet.sync_dirs(&written));
+        if let Err(error) = result {
             self.parquet.remove(written.iter().map(|file| file.path.as_str()));
             return Err(error);
         }

@@ -1,20 +1,24 @@
-//! A shard's whole life: open, apply, seal, flush, compact, view.
+//! The shard: open, apply, seal, flush, compact and read.
 //!
-//! The shard is a state machine over its log: applying the same entries gives the same state on every replica. Applying
-//! never waits for a scan, a flush or a compaction, which work on what they captured; it touches the disk only where an edit
-//! names a file that an earlier process left there. The manifest is saved by [`Shard::tidy`]; until then the log is kept. The
-//! state on disk is that of the flushed index (docs/rules.md#5): its owner replays the log from there, and replaying an entry
-//! whose effect is on disk already changes nothing.
+//! A shard is a state machine over its log, so the same entries produce the same state on every
+//! replica. Applying never waits for scans, flushes or compactions, which work on captured state.
+//! It touches the disk only when an edit references a file left by an earlier process.
+//! [`Shard::checkpoint`] saves the manifest, and the log is retained until then. The state on disk
+//! is that of the flushed index (docs/rules.md#5). The owner replays the log from there, and
+//! replaying an entry whose effect is already on disk changes nothing.
 //!
-//! A replica may lack a file that an edit names. The outcome is the same as everywhere, the rows stay where they are, and
-//! it is *behind* until the files were [received](Shard::receive_file) and [adopted](Shard::adopt): it serves and applies as
-//! before, and neither flushes nor compacts.
+//! A replica may be missing a file that an edit references. The edit has the same outcome as on
+//! other replicas, but the rows stay in their old memtables or files. The replica is then *behind*
+//! until it has [received](Shard::receive_file) the files and [caught
+//! up](Shard::catch_up_from_snapshot). It still serves reads and applies entries, but does not
+//! flush or compact.
 //!
-//! It does not know who may write, how entries were agreed on, where files come from, or what becomes of an outcome.
+//! Authorization, consensus, fetching files and delivering outcomes are the caller's
+//! responsibility.
 //!
-//! Locks, in this order: `flushing` or `compacting` (one upkeep of a kind at a time), `saving` (one manifest at a time),
-//! `names` (a file gets its name or loses it), `state` (never held over anything that waits for the disk). `own_rows` (one count of
-//! rows at a time) is taken with none of them but `state`, before it.
+//! Lock order: `flush_lock` or `compaction_lock` (one job of each kind at a time), `save_lock` (one
+//! manifest save at a time), `rename_lock` (renaming or deleting a file), `state` (never held
+//! during disk I/O). `row_counts` is combined only with `state`, and is acquired first.
 
 mod anew;
 mod files;
@@ -34,90 +38,94 @@ use std::time::Instant;
 use model::{Catalog, DatabaseId, LogIndex, ReplicaId, ShardId, TableId, TableSchema, Term, Timestamp};
 use parking_lot::Mutex;
 
-pub use self::files::{FileReceiver, SentFile};
-use self::own_rows::OwnRows;
-pub use self::scrub::Scrub;
-use self::state::State;
-use crate::compaction::{self, Eagerness, MergeRoom, Obstacles};
-use crate::disk::Disk;
-use crate::entry::{Entry, Outcome};
+pub use self::files::{FileReceiver, FileSender};
+use self::own_rows::RowCountCache;
+pub use self::scrub::Scrubber;
+use self::state::ShardState;
+use crate::compaction::{self, CompactionBudget, CompactionConstraints, CompactionMode};
+use crate::disk::FileSystem;
+use crate::entry::{ApplyOutcome, Entry};
 use crate::flush::{self, FlushTable};
 use crate::manifest::{FileMeta, Manifest, ManifestEdit};
-use crate::parquet_file::{KEEP_DROPPED, KEEP_DROPPED_IF_SHORT, ParquetFiles};
-use crate::scan::{ScanRequest, View};
+use crate::parquet_file::{DROP_GRACE_PERIOD, LOW_SPACE_DROP_GRACE_PERIOD, ParquetFiles};
+use crate::scan::{ReadView, ScanRequest};
 use crate::snapshot::Snapshot;
 use crate::{Error, Result};
 
-/// Rows per batch that flush and compaction work with.
-const UPKEEP_BATCH_ROWS: usize = 16 * 1024;
-/// Tables of a memtable at which the shard asks to be sealed: each becomes a file at least, and all of them are named by one
-/// entry of the log. As many as one database may have, so that many small tables alone do not make many small flushes.
-const MEMTABLE_TABLES: usize = model::schema::MAX_TABLES_PER_DATABASE;
-/// A disk with less room is short of it: what was dropped leaves sooner. Far above what writes need to go on.
-const SHORT_OF_ROOM_BYTES: u64 = 1 << 30;
+/// Rows per batch for flushes and compactions.
+const MAINTENANCE_BATCH_ROWS: usize = 16 * 1024;
+/// Number of tables in a memtable at which the shard requests a seal. Each table produces at least
+/// one file, and one log entry must list them all. Equal to the table limit of a database, so that
+/// many small tables alone do not cause many small flushes.
+const MAX_MEMTABLE_TABLES: usize = model::schema::MAX_TABLES_PER_DATABASE;
+/// Free space below which dropped files are deleted sooner. Well above the space that writes need
+/// to proceed.
+const LOW_SPACE_BYTES: u64 = 1 << 30;
 
-/// How a shard is kept.
+/// Configuration of a shard replica.
 #[derive(Clone, Debug)]
 pub struct ShardOptions {
     /// The file system.
-    pub disk: Arc<dyn Disk>,
-    /// The shard's folder.
+    pub fs: Arc<dyn FileSystem>,
+    /// The shard directory.
     pub dir: PathBuf,
-    /// Which shard.
+    /// The shard id.
     pub shard: ShardId,
-    /// Which replica of it: file names carry it.
+    /// The replica id, which is part of the name of every file it writes.
     pub replica: ReplicaId,
-    /// Bytes of last rows kept at hand.
-    pub last_rows_bytes: usize,
-    /// What its merges share with those of the other shards on its disk.
-    pub merge_room: MergeRoom,
+    /// Maximum size of the last-value cache in bytes.
+    pub last_cache_bytes: usize,
+    /// The compaction space budget, shared by all shards on the disk.
+    pub compaction_budget: CompactionBudget,
 }
 
-/// Figures for `system.shards`, metrics and the maintenance loop.
+/// Statistics for `system.shards`, metrics and the maintenance loop.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ShardStats {
-    /// The last entry applied.
+    /// Index of the last applied entry.
     pub applied: Option<LogIndex>,
-    /// Everything up to here is in files.
+    /// The last log index whose rows are all in files.
     pub flushed: Option<LogIndex>,
-    /// Rows in memtables.
+    /// Number of rows in memtables.
     pub memtable_rows: u64,
-    /// Bytes of memtables.
+    /// Size of the memtables in bytes.
     pub memtable_bytes: u64,
-    /// Live files.
+    /// Number of live files.
     pub files: u64,
-    /// Their bytes.
+    /// Total size of the live files in bytes.
     pub file_bytes: u64,
-    /// Their rows.
+    /// Total rows in the live files.
     pub file_rows: u64,
-    /// Edits that are not in effect here because files are missing; 0: this replica is not behind.
-    pub behind: u64,
-    /// Files in which damage was met and that are not replaced yet.
-    pub damaged: u64,
+    /// Number of edits that have not taken effect because files are missing. Zero unless the
+    /// replica is behind.
+    pub edits_behind: u64,
+    /// Number of corrupt files that have not been replaced yet.
+    pub corrupt_files: u64,
 }
 
-/// What became of [`Shard::adopt`].
+/// The result of [`Shard::catch_up_from_snapshot`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Adopted {
-    /// All files that the manifest names are here and in effect.
-    Whole,
-    /// Still behind: these files are missing, which entries after the snapshot brought.
-    Lacks(Vec<FileMeta>),
+pub enum CatchUpResult {
+    /// All files in the manifest are present and live.
+    Complete,
+    /// The replica is still behind. These files, added by entries after the snapshot, are missing.
+    MissingFiles(Vec<FileMeta>),
 }
 
-/// One replica of one shard.
+/// One replica of a shard.
 ///
-/// One caller at a time applies entries; flush, compaction and views may run beside it on other threads.
+/// Only one thread may apply entries at a time. Flushes, compactions and reads may run concurrently
+/// on other threads.
 pub struct Shard {
     options: ShardOptions,
     parquet: Arc<ParquetFiles>,
-    flushing: Mutex<()>,
-    /// The table that was merged last: they take turns.
-    compacting: Mutex<Option<TableId>>,
-    saving: Mutex<()>,
-    names: Arc<Mutex<()>>,
-    own_rows: Mutex<OwnRows>,
-    state: Arc<Mutex<State>>,
+    flush_lock: Mutex<()>,
+    /// Holds the table that was compacted last, for round-robin selection.
+    compaction_lock: Mutex<Option<TableId>>,
+    save_lock: Mutex<()>,
+    rename_lock: Arc<Mutex<()>>,
+    row_counts: Mutex<RowCountCache>,
+    state: Arc<Mutex<ShardState>>,
 }
 
 impl fmt::Debug for Shard {
@@ -127,76 +135,81 @@ impl fmt::Debug for Shard {
 }
 
 impl Shard {
-    /// Opens the shard's folder, or founds it. The state is that of the flushed index: the log is replayed from there
-    /// by whoever owns it.
+    /// Opens the shard directory, creating it if needed. The state is that of the flushed index,
+    /// and the caller must replay the log from there.
     pub fn open(options: ShardOptions) -> Result<Shard> {
-        let (disk, dir) = (&options.disk, &options.dir);
-        disk.create_dir_all(dir).map_err(|e| Error::io("create", dir, e))?;
-        let manifest = Manifest::load(&**disk, dir)?.unwrap_or_default();
-        // A process that was killed may have renamed it and not synced its name; the log is cut by what it says.
-        disk.sync_dir(dir).map_err(|e| Error::io("sync", dir, e))?;
-        files::remove_half_received(&**disk, dir)?;
-        let parquet = ParquetFiles::new(disk.clone(), dir.clone(), options.replica);
-        parquet.remove_empty_folders()?;
-        let found = parquet.list()?;
-        let orphans = manifest.orphans(found.iter().map(String::as_str)).into_iter().map(str::to_owned).collect();
-        let state = State::restore(manifest, orphans).map_err(|e| Error::Corrupt {
-            path: dir.join(crate::manifest::FILE),
-            at: e.at as u64,
-            what: format!("its retry table has a {e}"),
+        let (fs, dir) = (&options.fs, &options.dir);
+        fs.create_dir_all(dir).map_err(|e| Error::io("create", dir, e))?;
+        let manifest = Manifest::load(&**fs, dir)?.unwrap_or_default();
+        // A killed process may have renamed the manifest without syncing the directory. It must be
+        // durable before the log is purged based on it.
+        fs.sync_dir(dir).map_err(|e| Error::io("sync", dir, e))?;
+        files::remove_partial_files(&**fs, dir)?;
+        let parquet = ParquetFiles::new(fs.clone(), dir.clone(), options.replica);
+        parquet.remove_empty_dirs()?;
+        let paths = parquet.list()?;
+        let orphans = manifest.orphans(paths.iter().map(String::as_str)).into_iter().map(str::to_owned).collect();
+        let state = ShardState::restore(manifest, orphans).map_err(|e| Error::Corrupt {
+            path: dir.join(crate::manifest::FILE_NAME),
+            offset: e.offset as u64,
+            reason: format!("invalid idempotency table: {e}"),
         })?;
-        tracing::info!(shard = %options.shard, files = state.figures().files, flushed = ?state.figures().flushed, "shard opened");
+        tracing::info!(shard = %options.shard, files = state.stats().files, flushed = ?state.stats().flushed, "shard opened");
         Ok(Shard {
             parquet,
-            flushing: Mutex::default(),
-            compacting: Mutex::default(),
-            saving: Mutex::default(),
-            names: Arc::default(),
-            own_rows: Mutex::default(),
+            flush_lock: Mutex::default(),
+            compaction_lock: Mutex::default(),
+            save_lock: Mutex::default(),
+            rename_lock: Arc::default(),
+            row_counts: Mutex::default(),
             state: Arc::new(Mutex::new(state)),
             options,
         })
     }
 
-    /// Which replica of the shard this is.
+    /// Returns the replica id.
     pub fn replica(&self) -> ReplicaId {
         self.options.replica
     }
 
-    /// The position that the state covers which is not only in memory, and the membership that was in force there:
-    /// replay starts after it.
+    /// Returns the flushed position and the Raft membership at that position. Replay starts after
+    /// it.
     pub fn flushed(&self) -> (Option<(Term, LogIndex)>, Vec<u8>) {
         let state = self.state.lock();
-        (state.held().flushed, state.held().membership.clone())
+        (state.local_manifest().flushed, state.local_manifest().membership.clone())
     }
 
-    /// Says which is the last entry of the log as an earlier process left it. Some time after it was applied, files go that nothing has
-    /// named; without this only once an edit of this process was applied, which a replica that follows never sees.
-    pub fn log_ends(&self, last: LogIndex) {
-        self.state.lock().log_ends(last);
+    /// Sets the last index of the log as an earlier process left it. Orphan files are deleted some
+    /// time after that entry is applied. Without this they are deleted only after an edit from this
+    /// process is applied, which never happens on a follower.
+    pub fn set_recovered_log_end(&self, last: LogIndex) {
+        self.state.lock().set_recovered_log_end(last);
     }
 
-    /// Says that all of that log was applied, and that no other replica can have more of it: files that nothing has named go without waiting.
-    pub fn note_replayed(&self) {
-        self.state.lock().note_replayed();
+    /// Declares that the recovered log is fully applied and that no other replica can have more of
+    /// it. Orphan files are then deleted without delay.
+    pub fn mark_replayed(&self) {
+        self.state.lock().mark_replayed();
     }
 
-    /// Takes note, durably, that all entries after `last` are lost for ever and that others will follow it.
-    pub fn go_on_after(&self, last: LogIndex) -> Result<()> {
-        self.state.lock().go_on_after(last);
-        self.save()
+    /// Durably records that all entries after `last` are permanently lost and that their indexes
+    /// will be reused.
+    pub fn reset_after_log_loss(&self, last: LogIndex) -> Result<()> {
+        self.state.lock().reset_after_log_loss(last);
+        self.save_manifest()
     }
 
-    /// Applies a committed entry; one outcome per write part, or one for any other entry.
-    pub fn apply(&self, term: Term, index: LogIndex, entry: &Entry) -> Vec<Outcome> {
+    /// Applies a committed entry. Returns one outcome per write for [`Entry::Write`], and a single
+    /// outcome otherwise.
+    pub fn apply(&self, term: Term, index: LogIndex, entry: &Entry) -> Vec<ApplyOutcome> {
         let outcome = match entry {
-            Entry::Write(parts) => return self.state.lock().write(index, parts),
-            Entry::Piece(piece) => self.state.lock().piece(index, piece),
-            Entry::Seal => self.state.lock().seal(term, index),
+            Entry::Write(parts) => return self.state.lock().apply_write(index, parts),
+            Entry::Chunk(piece) => self.state.lock().chunk(index, piece),
+            Entry::Seal => self.state.lock().apply_seal(term, index),
             Entry::Manifest(edit) => {
-                self.recognize(edit.files());
+                self.reuse_orphans(edit.files());
                 if let ManifestEdit::Flush { end, .. } = edit {
-                    self.encode_retries(*end);
+                    self.encode_idempotency_table(*end);
                 }
                 let (outcome, before, behind) = {
                     let mut state = self.state.lock();
@@ -204,316 +217,357 @@ impl Shard {
                     (state.edit(index, edit), before, state.edits_behind())
                 };
                 if before == 0 && behind > 0 {
-                    tracing::warn!(shard = %self.options.shard, %index, "an edit names files that are not here: the rows stay where they are until it has them");
+                    tracing::warn!(shard = %self.options.shard, %index, "manifest edit references missing files; replica is behind until they are fetched");
                 }
                 outcome
             }
-            Entry::Retention { database, cutoff } => self.state.lock().retain(index, *database, *cutoff),
-            Entry::DropTables(tables) => self.state.lock().drop_tables(index, tables),
+            Entry::Retention { database, cutoff } => self.state.lock().apply_retention(index, *database, *cutoff),
+            Entry::DropTables(tables) => self.state.lock().apply_drop_tables(index, tables),
             Entry::Split(split) => self.state.lock().split(term, index, split),
-            Entry::Range(range) => self.state.lock().take_range(term, index, *range),
-            Entry::SplitDone { child } => self.state.lock().split_done(index, *child),
+            Entry::Range(range) => self.state.lock().apply_range(term, index, *range),
+            Entry::SplitDone { child } => self.state.lock().apply_split_done(index, *child),
         };
         vec![outcome]
     }
 
-    /// Makes the bytes of the retry table that a flush up to `end` puts into the manifest, where this replica has not flushed it itself:
-    /// whoever looks at the shard would wait for it while the edit is applied.
-    fn encode_retries(&self, end: LogIndex) {
+    /// Encodes the idempotency table for a flush up to `end` outside the state lock. A replica that
+    /// did not run the flush itself would otherwise do so while applying the edit, blocking all
+    /// access to the shard.
+    fn encode_idempotency_table(&self, end: LogIndex) {
         let sealed = self.state.lock().sealed_at(end);
         if let Some(sealed) = sealed {
-            sealed.retries();
+            sealed.idempotency_bytes();
         }
     }
 
-    /// Takes note of an entry that has no effect on rows (raft's blank and membership entries). `membership` is what
-    /// [`flushed`](Shard::flushed) gives once this index is flushed (openraft's, opaque here).
-    pub fn apply_other(&self, index: LogIndex, membership: Option<Vec<u8>>) {
-        self.state.lock().other(index, membership);
+    /// Applies a Raft blank or membership entry, which has no effect on rows. `membership` is
+    /// opaque to this crate; [`flushed`](Shard::flushed) returns it once this index is flushed.
+    pub fn apply_control_entry(&self, index: LogIndex, membership: Option<Vec<u8>>) {
+        self.state.lock().apply_control_entry(index, membership);
     }
 
-    /// Whether the memtable has so many bytes, or is of so many tables that a seal should be proposed all the same.
-    pub fn wants_seal(&self, bytes: u64) -> bool {
+    /// Returns whether a seal should be proposed, because the active memtable has reached `bytes`
+    /// or has too many tables.
+    pub fn should_seal(&self, bytes: u64) -> bool {
         let state = self.state.lock();
-        state.active_bytes() as u64 >= bytes || state.active_tables() >= MEMTABLE_TABLES
+        state.active_bytes() as u64 >= bytes || state.active_tables() >= MAX_MEMTABLE_TABLES
     }
 
-    /// Whether there is any row that no file has (of `table`, or of all).
+    /// Returns whether there are unflushed rows in `table`, or in any table if it is `None`.
     pub fn has_unflushed(&self, table: Option<TableId>) -> bool {
         self.state.lock().has_unflushed(table)
     }
 
-    /// Writes the oldest sealed memtable to files, verifies and syncs them, and gives the edit to propose. `None`: nothing is sealed.
-    /// Refused while this replica is behind. Rows of tables that the catalog has forgotten leave; a catalog that is older than the rows
-    /// is refused.
+    /// Writes the oldest sealed memtable to synced, verified files and returns the edit to propose,
+    /// or `None` if no memtable is sealed. Rows of tables dropped from the catalog are discarded.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Behind`] if this replica is behind. [`Error::StaleSchema`] if the catalog is older
+    /// than the rows.
     pub fn flush(&self, catalog: &Catalog) -> Result<Option<ManifestEdit>> {
-        let _one_at_a_time = self.flushing.lock();
-        self.tidy()?;
-        self.refuse_if_behind()?;
+        let _guard = self.flush_lock.lock();
+        self.checkpoint()?;
+        self.ensure_not_behind()?;
         let (start, sealed, view) = {
             let state = self.state.lock();
             let Some(sealed) = state.oldest_sealed() else { return Ok(None) };
-            (state.held().flushed.map(|(_, index)| index), sealed, self.capture_files(&state))
+            (state.local_manifest().flushed.map(|(_, index)| index), sealed, self.capture_files(&state))
         };
         let tables = sealed.tables.iter().filter_map(|(&id, rows)| {
             let Some((database, schema)) = catalog.table(id) else {
-                if !catalog.has_forgotten(id) {
+                if !catalog.is_dropped(id) {
                     let newest = Some(rows.schema_version());
-                    return Some(Err(Error::StaleSchema { table: format!("number {id}").into(), asked: 0, newest }));
+                    return Some(Err(Error::StaleSchema { table: format!("id {id}").into(), planned: 0, newest }));
                 }
-                tracing::warn!(shard = %self.options.shard, table = %id, rows = rows.rows(), "rows of a table that the catalog has forgotten leave");
+                tracing::warn!(shard = %self.options.shard, table = %id, rows = rows.rows(), "discarding rows of dropped table");
                 return None;
             };
             if schema.version < rows.schema_version() {
                 let newest = Some(rows.schema_version());
-                return Some(Err(Error::StaleSchema { table: schema.name.clone(), asked: schema.version, newest }));
+                return Some(Err(Error::StaleSchema { table: schema.name.clone(), planned: schema.version, newest }));
             }
-            let schema = flush::columns_for(schema, &rows.fields());
-            let request = kept(&view, &schema);
+            let schema = flush::file_schema_for(schema, &rows.fields());
+            let request = unexpired_scan_request(&view, &schema);
             let sorted = rows.sorted(&request);
-            (sorted.len() > 0).then(|| {
-                Ok(FlushTable { database: database.name.clone(), schema, days: rows.days(), rows: sorted.read(&request) })
-            })
+            (sorted.len() > 0)
+                .then(|| Ok(FlushTable { database: database.name.clone(), schema, days: rows.rows_per_day(), rows: sorted.read(&request) }))
         });
         let (term, end) = sealed.end;
         let files = flush::flush(&self.parquet, (sealed.start, end), sealed.range_version, tables)?;
-        let last_rows = self.last_rows_after(&view, &sealed, catalog)?;
-        // Here already: writes would wait for it when the edit is applied.
-        sealed.retries();
+        let last_cache = self.last_cache_after_flush(&view, &sealed, catalog)?;
+        // Encode now, so that writes do not wait for it when the edit is applied.
+        sealed.idempotency_bytes();
         let mut state = self.state.lock();
-        state.made(&files);
-        state.expect_flush(end, &view, last_rows, self.options.last_rows_bytes);
+        state.stage_written(&files);
+        state.set_pending_flush(end, &view, last_cache, self.options.last_cache_bytes);
         Ok(Some(ManifestEdit::Flush { start, end, term, files, replica: self.options.replica }))
     }
 
-    /// Runs the next compaction (of `table`, or of all), and gives the edit to propose; `None`: there is none. Refused while this
-    /// replica is behind; while a part is being split off nothing pays, and to merge until each row stands once is refused.
-    pub fn compact(&self, catalog: &Catalog, table: Option<TableId>, eagerness: Eagerness) -> Result<Option<ManifestEdit>> {
-        let mut merged_last = self.compacting.lock();
-        self.tidy()?;
-        self.refuse_if_behind()?;
-        // The view keeps the inputs on disk until their rows are in the output. Under one lock: a view from before a split has
-        // both halves.
+    /// Runs the next compaction of `table`, or of any table if it is `None`. Returns the edit to
+    /// propose, or `None` if there is nothing to compact. Automatic compaction is skipped during a
+    /// split.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Behind`] if this replica is behind. [`Error::Splitting`] if a full compaction is
+    /// requested during a split.
+    pub fn compact(&self, catalog: &Catalog, table: Option<TableId>, eagerness: CompactionMode) -> Result<Option<ManifestEdit>> {
+        let mut last_compacted = self.compaction_lock.lock();
+        self.checkpoint()?;
+        self.ensure_not_behind()?;
+        // The view pins the inputs until the outputs are written. Capture it under the same lock as
+        // the split check, because a view from before a split contains both halves.
         let view = {
             let state = self.state.lock();
             if state.is_splitting() {
                 return match eagerness {
-                    Eagerness::WhenItPays | Eagerness::AlsoDaysAtRest { .. } => Ok(None),
-                    Eagerness::UntilEachRowStandsOnce { .. } => Err(Error::Splitting { shard: self.options.shard }),
+                    CompactionMode::Incremental | CompactionMode::IncludeIdleDays { .. } => Ok(None),
+                    CompactionMode::Full { .. } => Err(Error::Splitting { shard: self.options.shard }),
                 };
             }
             self.capture_files(&state)
         };
-        // A table that the catalog does not know as its files do waits for a newer one.
-        let known = |files: &&Vec<Arc<FileMeta>>| {
-            let of = files.first().and_then(|file| catalog.table(file.table));
-            of.is_some_and(|(_, schema)| files.iter().all(|file| file.schema_version <= schema.version))
+        // Skip tables whose files have a newer schema than the catalog.
+        let is_schema_current = |files: &&Vec<Arc<FileMeta>>| {
+            let table_entry = files.first().and_then(|file| catalog.table(file.table));
+            table_entry.is_some_and(|(_, schema)| files.iter().all(|file| file.schema_version <= schema.version))
         };
-        let mut in_turn: Vec<TableId> = view.files.keys().copied().filter(|id| table.is_none_or(|table| table == *id)).collect();
-        in_turn.sort_unstable_by_key(|&id| (Some(id) <= *merged_last, id));
-        let choose = |room| {
+        let mut round_robin: Vec<TableId> = view.files.keys().copied().filter(|id| table.is_none_or(|table| table == *id)).collect();
+        round_robin.sort_unstable_by_key(|&id| (Some(id) <= *last_compacted, id));
+        let choose = |available_bytes| {
             let obstacles = match eagerness {
-                Eagerness::WhenItPays | Eagerness::AlsoDaysAtRest { .. } => Obstacles { damaged: self.parquet.damage().paths(), room },
-                // Whoever asks for all is told what cannot be read, or does not fit.
-                Eagerness::UntilEachRowStandsOnce { .. } => Obstacles::default(),
+                CompactionMode::Incremental | CompactionMode::IncludeIdleDays { .. } => {
+                    CompactionConstraints { corrupt_files: self.parquet.corruption().paths(), max_input_bytes: available_bytes }
+                }
+                // A full compaction reports corrupt files and insufficient space as errors instead
+                // of skipping them.
+                CompactionMode::Full { .. } => CompactionConstraints::default(),
             };
             let next = |eagerness| {
-                let tables = in_turn.iter().map(|id| &view.files[id]).filter(known);
+                let tables = round_robin.iter().map(|id| &view.files[id]).filter(is_schema_current);
                 let mut tables = tables.map(|files| files.iter().map(|file| &**file));
-                tables.find_map(|files| compaction::plan(files, &view.cutoffs, &view.range, table, eagerness, &obstacles))
+                tables.find_map(|files| compaction::pick_compaction(files, &view.cutoffs, &view.range, table, eagerness, &obstacles))
             };
             match eagerness {
-                // The files of a busy table do not pile up behind the old days of others.
-                Eagerness::AlsoDaysAtRest { .. } => next(Eagerness::WhenItPays).or_else(|| next(eagerness)),
+                // Regular compactions go first, so that the files of a busy table do not pile up
+                // behind the idle days of others.
+                CompactionMode::IncludeIdleDays { .. } => next(CompactionMode::Incremental).or_else(|| next(eagerness)),
                 _ => next(eagerness),
             }
         };
-        let Some((plan, _room)) = self.options.merge_room.take(self.free_bytes(), choose) else {
-            // Whoever reads the folder after the last merge finds each row once.
-            return self.tidy_now().map(|()| None);
+        let Some((plan, _reservation)) = self.options.compaction_budget.reserve(self.free_bytes(), choose) else {
+            // Delete obsolete files now, so that external readers of the directory see each row
+            // once after the last compaction.
+            return self.checkpoint_now().map(|()| None);
         };
-        *merged_last = Some(plan.table);
-        let (database, schema) = catalog.table(plan.table).expect("only files of known tables were offered");
+        *last_compacted = Some(plan.table);
+        let (database, schema) = catalog.table(plan.table).expect("only tables in the catalog were candidates");
         let cutoff = Timestamp(view.cutoffs.get(&database.id.0).copied().unwrap_or(i64::MIN));
         let edit = compaction::compact(&self.parquet, &plan, database.name.clone(), schema, cutoff, view.range)?;
-        self.state.lock().made(edit.files());
+        self.state.lock().stage_written(edit.files());
         Ok(Some(edit))
     }
 
-    /// Set by whoever is about to close the shard: a compaction then ends with [`Error::Closed`] and leaves nothing behind.
+    /// Returns the flag to set before closing the shard. A running compaction then fails with
+    /// [`Error::Closed`] and removes its outputs.
     pub fn closing(&self) -> &Arc<AtomicBool> {
         self.parquet.closing()
     }
 
-    /// Whether a table was dropped, as of the last entry applied.
-    pub fn has_dropped(&self, table: TableId) -> bool {
-        self.view().dropped.contains_key(&table.0)
+    /// Returns whether `table` has been dropped as of the last applied entry.
+    pub fn is_table_dropped(&self, table: TableId) -> bool {
+        self.view().dropped_tables.contains_key(&table.0)
     }
 
-    /// The instants before which each database's rows are dropped, as of the last entry applied.
+    /// Returns the retention cutoff of each database as of the last applied entry.
     pub fn cutoffs(&self) -> BTreeMap<DatabaseId, Timestamp> {
         let view = self.view();
         view.cutoffs.iter().map(|(&database, &cutoff)| (DatabaseId(database), Timestamp(cutoff))).collect()
     }
 
-    /// The state at the flushed index, for a replica that lacks it. While this replica is behind, it is the newest one whose
-    /// files are all here.
+    /// Returns a snapshot of the state at the flushed index. If this replica is behind, returns the
+    /// latest state for which it has all files.
     pub fn snapshot(&self) -> Result<Snapshot> {
         let (manifest, pins) = self.state.lock().snapshot();
         Snapshot::new(manifest, pins)
     }
 
-    /// Heals a replica that is behind, from a snapshot of another one and its files, which were received before.
+    /// Brings a replica that is behind up to date, after the files of another replica's snapshot
+    /// have been received.
     ///
-    /// The snapshot says which files to receive; what became of them since, this replica's log has told it, so it is the
-    /// manifest as of its own last entry that takes effect: the sealed memtables up to its flushed index, which is the
-    /// snapshot's or a later one, are dropped, and nothing else changes. Does nothing unless it is behind.
-    pub fn adopt(&self, snapshot: Snapshot) -> Result<Adopted> {
-        self.recognize(snapshot.files());
-        let lacks = {
+    /// The snapshot only determines which files to fetch. This replica has applied all later edits
+    /// from its own log, so its own manifest takes effect: sealed memtables up to its flushed
+    /// index, which is at or after the snapshot's, are dropped, and nothing else changes. Does
+    /// nothing unless the replica is behind.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::ValidationFailed`] if the snapshot is after the applied index or before the flushed
+    /// index.
+    pub fn catch_up_from_snapshot(&self, snapshot: Snapshot) -> Result<CatchUpResult> {
+        self.reuse_orphans(snapshot.files());
+        let missing = {
             let state = self.state.lock();
-            let (applied, flushed) = (state.figures().applied, state.held().flushed);
-            let reaches = snapshot.flushed().map(|(_, index)| index);
-            if reaches > applied {
-                return Err(misfit(format!("it reaches entry {reaches:?}, and {applied:?} is applied: install it")));
+            let (applied, flushed) = (state.stats().applied, state.local_manifest().flushed);
+            let snapshot_index = snapshot.flushed().map(|(_, index)| index);
+            if snapshot_index > applied {
+                return Err(snapshot_rejected(format!(
+                    "its index {snapshot_index:?} is after the applied index {applied:?}; install it instead"
+                )));
             }
             if snapshot.flushed() < flushed {
-                return Err(misfit(format!("it reaches entry {reaches:?}, and {flushed:?} is flushed: ask for a newer one")));
+                return Err(snapshot_rejected(format!(
+                    "its index {snapshot_index:?} is before the flushed index {flushed:?}; request a newer one"
+                )));
             }
-            state.lacks()
+            state.missing_manifest_files()
         };
-        // Files that later entries brought may be on the disk since before this process began.
-        self.recognize(&lacks);
+        // Files added by later entries may already be on disk from an earlier process.
+        self.reuse_orphans(&missing);
         {
             let mut state = self.state.lock();
-            let lacks = state.lacks();
-            if !lacks.is_empty() {
-                return Ok(Adopted::Lacks(lacks));
+            let missing = state.missing_manifest_files();
+            if !missing.is_empty() {
+                return Ok(CatchUpResult::MissingFiles(missing));
             }
             state.catch_up();
         }
-        if let Err(error) = self.save() {
-            tracing::warn!(shard = %self.options.shard, %error, "the manifest could not be saved; the log is kept until it is");
+        if let Err(error) = self.save_manifest() {
+            tracing::warn!(shard = %self.options.shard, %error, "could not save manifest; retaining log until it is saved");
         }
-        Ok(Adopted::Whole)
+        Ok(CatchUpResult::Complete)
     }
 
-    /// Makes all state the snapshot's, durably: memtables are dropped, and its flushed index is the last entry applied. Its
-    /// files were received before. A crash leaves the old state or the new one. No entry may be applied meanwhile.
-    pub fn install(&self, snapshot: Snapshot) -> Result<()> {
-        self.recognize(snapshot.files());
-        let _one_at_a_time = self.saving.lock();
-        let (mut manifest, retries, _pins) = {
+    /// Atomically and durably replaces all state with the snapshot. Memtables are dropped, and the
+    /// snapshot's flushed index becomes the applied index. No entry may be applied concurrently.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::MissingFiles`] if the snapshot's files have not all been received.
+    /// [`Error::ValidationFailed`] if the snapshot is before the applied index.
+    pub fn install_snapshot(&self, snapshot: Snapshot) -> Result<()> {
+        self.reuse_orphans(snapshot.files());
+        let _guard = self.save_lock.lock();
+        let (mut manifest, idempotency, _pins) = {
             let state = self.state.lock();
-            let (applied, reaches) = (state.figures().applied, snapshot.flushed().map(|(_, index)| index));
-            if reaches < applied {
-                return Err(misfit(format!("it reaches entry {reaches:?}, and {applied:?} is applied: adopt it")));
+            let (applied, snapshot_index) = (state.stats().applied, snapshot.flushed().map(|(_, index)| index));
+            if snapshot_index < applied {
+                return Err(snapshot_rejected(format!(
+                    "its index {snapshot_index:?} is before the applied index {applied:?}; use it to catch up instead"
+                )));
             }
             let missing = state.missing(snapshot.files());
             if let Some(first) = missing.first() {
                 return Err(Error::MissingFiles { shard: self.options.shard, files: missing.len(), first: first.path.clone() });
             }
             let pins: Vec<_> = snapshot.files().iter().filter_map(|file| state.pin(&file.path)).collect();
-            let (manifest, retries) = snapshot.into_parts();
-            (state.before_install(manifest), retries, pins)
+            let (manifest, idempotency) = snapshot.into_parts();
+            (state.manifest_for_install(manifest), idempotency, pins)
         };
-        if let Err(error) = manifest.save(&*self.options.disk, &self.options.dir) {
-            self.state.lock().save_again();
+        if let Err(error) = manifest.save(&*self.options.fs, &self.options.dir) {
+            self.state.lock().force_save();
             return Err(error);
         }
-        self.state.lock().install(manifest, retries);
+        self.state.lock().install(manifest, idempotency);
         Ok(())
     }
 
-    /// Memtable and files as of the last applied entry.
-    pub fn view(&self) -> View {
+    /// Returns a read view of the memtables and files as of the last applied entry.
+    pub fn view(&self) -> ReadView {
         self.state.lock().capture(self.parquet.clone())
     }
 
-    /// Whether somebody has a view, or reads or writes a file: the shard's folder is still needed.
+    /// Returns whether a read view, reader or writer still needs the shard directory.
     pub fn is_in_use(&self) -> bool {
         Arc::strong_count(&self.parquet) > 1
     }
 
-    /// All live files.
+    /// Returns all live files.
     pub fn files(&self) -> Vec<FileMeta> {
         self.state.lock().files()
     }
 
-    /// The first log index that must be kept: everything before it is in files that the manifest on disk names.
-    pub fn purgeable(&self) -> Option<LogIndex> {
-        self.state.lock().saved().map(LogIndex::next)
+    /// Returns the first log index that must be retained. All earlier entries are in files
+    /// referenced by the saved manifest.
+    pub fn first_retained_index(&self) -> Option<LogIndex> {
+        self.state.lock().saved_index().map(LogIndex::next)
     }
 
-    /// Figures.
+    /// Returns the shard's statistics.
     pub fn stats(&self) -> ShardStats {
-        ShardStats { damaged: self.parquet.damage().len() as u64, ..self.state.lock().figures() }
+        ShardStats { corrupt_files: self.parquet.corruption().len() as u64, ..self.state.lock().stats() }
     }
 
-    /// Bytes of memtables: [`stats`](Shard::stats) looks at every table for it.
+    /// Returns the size of the memtables in bytes. Cheaper than [`stats`](Shard::stats), which
+    /// visits every table.
     pub fn memtable_bytes(&self) -> u64 {
         self.state.lock().memtable_bytes()
     }
 
-    fn capture_files(&self, state: &State) -> View {
+    fn capture_files(&self, state: &ShardState) -> ReadView {
         state.capture_files(self.parquet.clone())
     }
 
-    /// Saves what is not saved yet and removes files that nothing needs any more. `flush` and `compact` begin with it; a
-    /// replica that does neither calls it now and then, and after each edit. A large manifest that lacks only merges is left to a later call.
-    pub fn tidy(&self) -> Result<()> {
-        let may_wait = self.state.lock().save_may_wait(Instant::now());
-        if may_wait && self.free_bytes() >= SHORT_OF_ROOM_BYTES { Ok(()) } else { self.tidy_now() }
+    /// Saves the manifest if it has changed, and deletes obsolete files.
+    ///
+    /// `flush` and `compact` call this first. A replica that runs neither must call it periodically
+    /// and after each edit. Saving a large manifest is deferred if its only changes are
+    /// compactions.
+    pub fn checkpoint(&self) -> Result<()> {
+        let can_defer = self.state.lock().can_defer_save(Instant::now());
+        if can_defer && self.free_bytes() >= LOW_SPACE_BYTES { Ok(()) } else { self.checkpoint_now() }
     }
 
-    fn tidy_now(&self) -> Result<()> {
-        let saved = self.save();
-        // Also where there is no room for another manifest: what the one on disk does not name makes room.
-        self.remove_unneeded();
+    fn checkpoint_now(&self) -> Result<()> {
+        let saved = self.save_manifest();
+        // Do this even if the save failed on a full disk: deleting files that the saved manifest
+        // does not reference frees space.
+        self.purge_obsolete_files();
         saved
     }
 
-    /// A file system that cannot say is taken to have room.
+    /// Returns the free disk space, or `u64::MAX` if it cannot be determined.
     fn free_bytes(&self) -> u64 {
-        self.options.disk.free_bytes(&self.options.dir).unwrap_or(u64::MAX)
+        self.options.fs.free_bytes(&self.options.dir).unwrap_or(u64::MAX)
     }
 
-    fn remove_unneeded(&self) {
-        let keep_dropped = if self.free_bytes() < SHORT_OF_ROOM_BYTES { KEEP_DROPPED_IF_SHORT } else { KEEP_DROPPED };
-        let _names = self.names.lock();
-        let free = self.state.lock().sweep(Instant::now(), keep_dropped);
-        if !free.is_empty() {
-            tracing::debug!(shard = %self.options.shard, files = free.len(), "files removed that nothing names any more");
-            self.parquet.remove(free.iter().map(String::as_str));
+    fn purge_obsolete_files(&self) {
+        let grace_period = if self.free_bytes() < LOW_SPACE_BYTES { LOW_SPACE_DROP_GRACE_PERIOD } else { DROP_GRACE_PERIOD };
+        let _guard = self.rename_lock.lock();
+        let obsolete = self.state.lock().collect_obsolete(Instant::now(), grace_period);
+        if !obsolete.is_empty() {
+            tracing::debug!(shard = %self.options.shard, files = obsolete.len(), "removing obsolete files");
+            self.parquet.remove(obsolete.iter().map(String::as_str));
         }
     }
 
-    fn refuse_if_behind(&self) -> Result<()> {
+    fn ensure_not_behind(&self) -> Result<()> {
         match self.state.lock().edits_behind() {
             0 => Ok(()),
             edits => Err(Error::Behind { shard: self.options.shard, edits }),
         }
     }
 
-    fn save(&self) -> Result<()> {
-        let _one_at_a_time = self.saving.lock();
+    fn save_manifest(&self) -> Result<()> {
+        let _guard = self.save_lock.lock();
         let Some(mut manifest) = self.state.lock().begin_save() else { return Ok(()) };
-        let saved = manifest.save(&*self.options.disk, &self.options.dir);
+        let saved = manifest.save(&*self.options.fs, &self.options.dir);
         self.state.lock().end_save(&manifest, saved.is_ok());
         saved
     }
 }
 
-fn misfit(why: String) -> Error {
-    Error::Unfit { what: "a snapshot".to_owned(), why }
+fn snapshot_rejected(reason: String) -> Error {
+    Error::ValidationFailed { resource: "snapshot".to_owned(), reason }
 }
 
-fn whole(table: &Arc<TableSchema>) -> ScanRequest {
-    ScanRequest::whole(table, UPKEEP_BATCH_ROWS)
+fn full_scan_request(table: &Arc<TableSchema>) -> ScanRequest {
+    ScanRequest::full_table(table, MAINTENANCE_BATCH_ROWS)
 }
 
-/// The rows of a table that retention has left.
-fn kept(view: &View, table: &Arc<TableSchema>) -> ScanRequest {
+/// Returns a request for all rows of a table that have not expired.
+fn unexpired_scan_request(view: &ReadView, table: &Arc<TableSchema>) -> ScanRequest {
     let cutoff = view.cutoffs.get(&table.database.0).copied().unwrap_or(i64::MIN);
-    ScanRequest { times: cutoff..=i64::MAX, ..whole(table) }
+    ScanRequest { times: cutoff..=i64::MAX, ..full_scan_request(table) }
 }

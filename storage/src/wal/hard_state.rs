@@ -1,156 +1,163 @@
-//! The few bytes that raft must never forget (its vote), and what recovery must know before it reads the log.
+//! The hard state file: Raft's vote, and the metadata that recovery needs before it reads the log.
 //!
 //! ```text
 //! hard_state = slot 0 (4096 bytes) | slot 1 (4096 bytes)
-//! slot = | "allu-hs\0" | format u32 | blob_bytes u32 | log identity u128 | counter u64 | durable_end u64 |
-//!        | cut_segment u64 | cut_offset u64 | blob ... | zeros ... | crc32c u32 |
+//! slot = | "allu-hs\0" | format u32 | blob_bytes u32 | log identity u128 | counter u64 |
+//!        | durable_end u64 | truncation segment u64 | truncation offset u64 |
+//!        | blob ... | zeros ... | crc32c u32 |
 //! ```
 //!
-//! The slot with the higher counter whose checksum is right counts. A save writes and syncs one slot, then the other: a
-//! save that power loss tore leaves the other slot as it was, and one rotten slot never hides a save that returned.
+//! The valid slot with the higher counter is current. A save writes and syncs one slot, then the
+//! other. A torn save therefore leaves one slot intact, and one corrupt slot never loses a
+//! completed save.
 //!
-//! `durable_end` is one above the last record that was durable at the time of the save: a log that ends before it is
-//! damaged. `cut_segment` and `cut_offset` say that a truncation has begun there and must be finished (0: none).
+//! `durable_end` is one past the last record that was durable at the time of the save; a log that
+//! ends before it is corrupt. A non-zero truncation segment marks a truncation that has started and
+//! must be completed.
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::disk::{Disk, Segment};
+use crate::disk::{FileSystem, Segment};
 use crate::{Error, Result};
 
-/// The newest format that this program reads, and the one it writes.
+/// The format version that this binary writes, and the newest it reads.
 const FORMAT: u32 = 1;
 const MAGIC: &[u8; 8] = b"allu-hs\0";
 const SLOT_BYTES: usize = 4096;
 const FILE_BYTES: u64 = 2 * SLOT_BYTES as u64;
-const BLOB_AT: usize = 64;
-const CRC_AT: usize = SLOT_BYTES - 4;
-/// The largest blob.
-pub const MAX_HARD_STATE_BYTES: usize = CRC_AT - BLOB_AT;
+const BLOB_OFFSET: usize = 64;
+const CRC_OFFSET: usize = SLOT_BYTES - 4;
+/// Maximum size of the hard state blob in bytes.
+pub const MAX_HARD_STATE_BYTES: usize = CRC_OFFSET - BLOB_OFFSET;
 
-/// What a slot holds.
+/// The contents of a slot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Saved {
+pub(super) struct HardStateSlot {
     pub(super) identity: u128,
     counter: u64,
-    /// One above the last record known durable.
+    /// One past the index of the last record known to be durable.
     pub(super) durable_end: u64,
-    /// A truncation under way: segment number and offset.
-    pub(super) cut: Option<(u64, u64)>,
-    /// The caller's bytes; none were saved yet if it is empty.
+    /// Segment number and offset of a truncation in progress.
+    pub(super) truncation: Option<(u64, u64)>,
+    /// The caller's opaque data. Empty if none was saved.
     pub(super) blob: Vec<u8>,
 }
 
-impl Saved {
+impl HardStateSlot {
     fn encode(&self) -> Vec<u8> {
-        let (cut_segment, cut_offset) = self.cut.unwrap_or((0, 0));
+        let (truncation_segment, truncation_offset) = self.truncation.unwrap_or((0, 0));
         let mut out = Vec::with_capacity(SLOT_BYTES);
         out.extend_from_slice(MAGIC);
         out.extend_from_slice(&FORMAT.to_le_bytes());
         out.extend_from_slice(&(self.blob.len() as u32).to_le_bytes());
         out.extend_from_slice(&self.identity.to_le_bytes());
-        for number in [self.counter, self.durable_end, cut_segment, cut_offset] {
+        for number in [self.counter, self.durable_end, truncation_segment, truncation_offset] {
             out.extend_from_slice(&number.to_le_bytes());
         }
         out.extend_from_slice(&self.blob);
-        out.resize(CRC_AT, 0);
+        out.resize(CRC_OFFSET, 0);
         let crc = crc32c::crc32c(&out);
         out.extend_from_slice(&crc.to_le_bytes());
         out
     }
 
-    /// The slot's content, or none if it is torn, rotten or was never written.
-    fn decode(bytes: &[u8], path: &Path) -> Result<Option<Saved>> {
-        let u32_at = |at: usize| u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"));
-        let u64_at = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"));
-        if &bytes[..8] != MAGIC || crc32c::crc32c(&bytes[..CRC_AT]) != u32_at(CRC_AT) {
+    /// Decodes a slot. Returns `None` if it is torn, corrupt or was never written.
+    fn decode(bytes: &[u8], path: &Path) -> Result<Option<HardStateSlot>> {
+        let u32_at = |offset: usize| u32::from_le_bytes(bytes[offset..offset + 4].try_into().expect("four bytes"));
+        let u64_at = |offset: usize| u64::from_le_bytes(bytes[offset..offset + 8].try_into().expect("eight bytes"));
+        if &bytes[..8] != MAGIC || crc32c::crc32c(&bytes[..CRC_OFFSET]) != u32_at(CRC_OFFSET) {
             return Ok(None);
         }
-        let found = u32_at(8);
-        if found > FORMAT {
-            return Err(Error::NewerFormat { path: path.to_owned(), found, known: FORMAT });
+        let version = u32_at(8);
+        if version > FORMAT {
+            return Err(Error::NewerFormat { path: path.to_owned(), found: version, supported: FORMAT });
         }
-        let Some(blob) = bytes[..CRC_AT].get(BLOB_AT..BLOB_AT.saturating_add(u32_at(12) as usize)) else { return Ok(None) };
-        let cut = (u64_at(48) != 0).then(|| (u64_at(48), u64_at(56)));
-        Ok(Some(Saved {
+        let Some(blob) = bytes[..CRC_OFFSET].get(BLOB_OFFSET..BLOB_OFFSET.saturating_add(u32_at(12) as usize)) else { return Ok(None) };
+        let truncation = (u64_at(48) != 0).then(|| (u64_at(48), u64_at(56)));
+        Ok(Some(HardStateSlot {
             identity: u128::from_le_bytes(bytes[16..32].try_into().expect("sixteen bytes")),
             counter: u64_at(32),
             durable_end: u64_at(40),
-            cut,
+            truncation,
             blob: blob.to_vec(),
         }))
     }
 }
 
-/// The file, open.
+/// The open hard state file.
 #[derive(Debug)]
-pub(super) struct HardState {
+pub(super) struct HardStateFile {
     file: Arc<dyn Segment>,
     path: PathBuf,
-    saved: Saved,
-    /// Which slot the next save writes first: never the only good one.
+    saved: HardStateSlot,
+    /// The slot that the next save writes first. Never the only valid one.
     first_slot: u64,
 }
 
-impl HardState {
+impl HardStateFile {
     pub(super) fn path_in(dir: &Path) -> PathBuf {
         dir.join("hard_state")
     }
 
-    /// Founds the file for a new log: made under another name, so that a file of this name is always whole.
-    pub(super) fn found(disk: &dyn Disk, dir: &Path, identity: u128) -> Result<HardState> {
-        let path = HardState::path_in(dir);
-        let new = dir.join("hard_state.new");
-        let file = disk.segment(&new, FILE_BYTES).map_err(|e| Error::io("create", &new, e))?;
-        let mut state = HardState { file, path: new.clone(), saved: Saved { identity, ..Saved::default() }, first_slot: 0 };
+    /// Creates the file for a new log. It is written under a temporary name, so the final file is
+    /// always complete.
+    pub(super) fn create(fs: &dyn FileSystem, dir: &Path, identity: u128) -> Result<HardStateFile> {
+        let path = HardStateFile::path_in(dir);
+        let temp_path = dir.join("hard_state.new");
+        let file = fs.open_segment(&temp_path, FILE_BYTES).map_err(|e| Error::io("create", &temp_path, e))?;
+        let mut state =
+            HardStateFile { file, path: temp_path.clone(), saved: HardStateSlot { identity, ..HardStateSlot::default() }, first_slot: 0 };
         state.save(|_| {})?;
-        disk.rename(&new, &path).map_err(|e| Error::io("rename", &new, e))?;
-        disk.sync_dir(dir).map_err(|e| Error::SyncFailed { path: dir.to_owned(), source: e })?;
+        fs.rename(&temp_path, &path).map_err(|e| Error::io("rename", &temp_path, e))?;
+        fs.sync_dir(dir).map_err(|e| Error::SyncFailed { path: dir.to_owned(), source: e })?;
         state.path = path;
         Ok(state)
     }
 
-    /// Opens the file and mends a slot that the last save or the disk left bad.
-    pub(super) fn open(disk: &dyn Disk, dir: &Path) -> Result<HardState> {
-        let path = HardState::path_in(dir);
-        let file = disk.segment(&path, FILE_BYTES).map_err(|e| Error::io("open", &path, e))?;
-        let (saved, stale) = newest(&path, &slots(&path, |at, bytes| file.read(at, bytes))?)?;
-        let mut state = HardState { file, path, saved, first_slot: stale.unwrap_or(0) };
+    /// Opens the file and repairs a stale or corrupt slot.
+    pub(super) fn open(fs: &dyn FileSystem, dir: &Path) -> Result<HardStateFile> {
+        let path = HardStateFile::path_in(dir);
+        let file = fs.open_segment(&path, FILE_BYTES).map_err(|e| Error::io("open", &path, e))?;
+        let (saved, stale) = current_slot(&path, &read_slots(&path, |offset, bytes| file.read(offset, bytes))?)?;
+        let mut state = HardStateFile { file, path, saved, first_slot: stale.unwrap_or(0) };
         if stale.is_some() {
             state.save(|_| {})?;
         }
         Ok(state)
     }
 
-    /// What the file says, and what is wrong with it all the same; mends nothing.
-    pub(super) fn read(disk: &dyn Disk, dir: &Path) -> Result<(Saved, Option<Error>)> {
-        let path = HardState::path_in(dir);
-        let file = disk.open(&path).map_err(|e| Error::io("open", &path, e))?;
-        let slots = slots(&path, |at, bytes| file.read_exact_at(bytes, at))?;
-        let saved = newest(&path, &slots)?.0;
-        let bad = slots.iter().position(Option::is_none).map(|slot| Error::Corrupt {
+    /// Reads the file without repairing it. Also returns an error describing a corrupt slot, if
+    /// there is one.
+    pub(super) fn read(fs: &dyn FileSystem, dir: &Path) -> Result<(HardStateSlot, Option<Error>)> {
+        let path = HardStateFile::path_in(dir);
+        let file = fs.open(&path).map_err(|e| Error::io("open", &path, e))?;
+        let slots = read_slots(&path, |offset, bytes| file.read_exact_at(bytes, offset))?;
+        let saved = current_slot(&path, &slots)?.0;
+        let slot_error = slots.iter().position(Option::is_none).map(|slot| Error::Corrupt {
             path,
-            at: slot as u64 * SLOT_BYTES as u64,
-            what: format!("the checksum of slot {slot} does not match: the other one counts, and if it is lost too, the log cannot be opened (a start mends it)"),
+            offset: slot as u64 * SLOT_BYTES as u64,
+            reason: format!("checksum mismatch in slot {slot}: the other slot is used, but the log cannot be opened if that is lost too (starting the node repairs the slot)"),
         });
-        Ok((saved, bad))
+        Ok((saved, slot_error))
     }
 
-    pub(super) fn saved(&self) -> &Saved {
+    pub(super) fn saved(&self) -> &HardStateSlot {
         &self.saved
     }
 
-    /// Changes what is saved, durably. After an error nobody knows what is on disk: the log must stop.
-    pub(super) fn save(&mut self, change: impl FnOnce(&mut Saved)) -> Result<()> {
+    /// Applies `change` and saves the result durably. After an error the contents on disk are
+    /// unknown, so the log must stop.
+    pub(super) fn save(&mut self, change: impl FnOnce(&mut HardStateSlot)) -> Result<()> {
         let mut next = self.saved.clone();
         change(&mut next);
-        assert!(next.blob.len() <= MAX_HARD_STATE_BYTES, "a hard state has at most {MAX_HARD_STATE_BYTES} bytes");
+        assert!(next.blob.len() <= MAX_HARD_STATE_BYTES, "the hard state must not exceed {MAX_HARD_STATE_BYTES} bytes");
         next.counter += 1;
         let bytes = next.encode();
         for slot in [self.first_slot, 1 - self.first_slot] {
-            let at = slot * SLOT_BYTES as u64;
-            let written = self.file.write_at(at, &bytes).and_then(|()| self.file.sync(at, SLOT_BYTES as u64));
+            let offset = slot * SLOT_BYTES as u64;
+            let written = self.file.write_at(offset, &bytes).and_then(|()| self.file.sync(offset, SLOT_BYTES as u64));
             written.map_err(|e| Error::SyncFailed { path: self.path.clone(), source: e })?;
         }
         self.saved = next;
@@ -158,20 +165,20 @@ impl HardState {
     }
 }
 
-/// What the two slots say; none where one is torn or rotten.
-fn slots(path: &Path, read: impl Fn(u64, &mut [u8]) -> io::Result<()>) -> Result<Vec<Option<Saved>>> {
+/// Reads both slots. A torn or corrupt slot is `None`.
+fn read_slots(path: &Path, read: impl Fn(u64, &mut [u8]) -> io::Result<()>) -> Result<Vec<Option<HardStateSlot>>> {
     let slot = |slot: u64| {
         let mut bytes = vec![0; SLOT_BYTES];
         read(slot * SLOT_BYTES as u64, &mut bytes).map_err(|e| Error::io("read", path, e))?;
-        Saved::decode(&bytes, path)
+        HardStateSlot::decode(&bytes, path)
     };
     (0..2).map(slot).collect()
 }
 
-/// The slot that counts, and the number of one that does not say the same.
-fn newest(path: &Path, slots: &[Option<Saved>]) -> Result<(Saved, Option<u64>)> {
+/// Returns the current slot, and the index of a slot that differs from it.
+fn current_slot(path: &Path, slots: &[Option<HardStateSlot>]) -> Result<(HardStateSlot, Option<u64>)> {
     let Some(saved) = slots.iter().flatten().max_by_key(|saved| saved.counter).cloned() else {
-        return Err(Error::Corrupt { path: path.to_owned(), at: 0, what: "neither of its two slots has the right checksum".to_owned() });
+        return Err(Error::Corrupt { path: path.to_owned(), offset: 0, reason: "checksum mismatch in both slots".to_owned() });
     };
     let stale = slots.iter().position(|slot| slot.as_ref() != Some(&saved));
     Ok((saved, stale.map(|slot| slot as u64)))
@@ -182,53 +189,53 @@ mod tests {
     use std::io::ErrorKind;
 
     use super::*;
-    use crate::disk::FaultyDisk;
+    use crate::disk::FaultInjectionFileSystem;
 
     const DIR: &str = "log";
 
-    fn founded(disk: &FaultyDisk) -> HardState {
-        let mut state = HardState::found(disk, Path::new(DIR), 77).unwrap();
+    fn create_with_vote(fs: &FaultInjectionFileSystem) -> HardStateFile {
+        let mut state = HardStateFile::create(fs, Path::new(DIR), 77).unwrap();
         state.save(|s| s.blob = b"vote 1".to_vec()).unwrap();
         state
     }
 
     #[test]
-    fn a_save_that_returned_survives_power_loss_and_one_rotten_slot() {
+    fn completed_save_survives_power_loss_and_one_corrupt_slot() {
         for seed in 0..100 {
-            let disk = FaultyDisk::new(seed);
-            let mut state = founded(&disk);
+            let fs = FaultInjectionFileSystem::new(seed);
+            let mut state = create_with_vote(&fs);
             state.save(|s| s.blob = b"vote 2".to_vec()).unwrap();
-            let after = disk.power_loss(seed);
-            after.flip_bit(&HardState::path_in(Path::new(DIR)), (seed % 2) * 4096 + seed, 3);
-            assert_eq!(HardState::open(&after, Path::new(DIR)).unwrap().saved().blob, b"vote 2", "seed {seed}");
-            // It was mended: the other slot may rot next.
-            after.flip_bit(&HardState::path_in(Path::new(DIR)), ((seed + 1) % 2) * 4096 + seed, 3);
-            assert_eq!(HardState::open(&after, Path::new(DIR)).unwrap().saved().blob, b"vote 2", "seed {seed}");
+            let after = fs.power_loss(seed);
+            after.flip_bit(&HardStateFile::path_in(Path::new(DIR)), (seed % 2) * 4096 + seed, 3);
+            assert_eq!(HardStateFile::open(&after, Path::new(DIR)).unwrap().saved().blob, b"vote 2", "seed {seed}");
+            // The slot was repaired, so corruption of the other one is survivable.
+            after.flip_bit(&HardStateFile::path_in(Path::new(DIR)), ((seed + 1) % 2) * 4096 + seed, 3);
+            assert_eq!(HardStateFile::open(&after, Path::new(DIR)).unwrap().saved().blob, b"vote 2", "seed {seed}");
         }
     }
 
     #[test]
-    fn a_save_cut_by_power_loss_leaves_the_old_or_the_new_vote() {
+    fn interrupted_save_leaves_the_old_or_the_new_vote() {
         for seed in 0..100 {
             for n in 1..=4 {
-                let disk = FaultyDisk::new(seed);
-                let mut state = founded(&disk);
-                disk.fail_from(n, ErrorKind::Other);
+                let fs = FaultInjectionFileSystem::new(seed);
+                let mut state = create_with_vote(&fs);
+                fs.fail_from(n, ErrorKind::Other);
                 assert!(matches!(state.save(|s| s.blob = b"vote 2".to_vec()), Err(Error::SyncFailed { .. })));
-                let after = disk.power_loss(seed);
-                let blob = HardState::open(&after, Path::new(DIR)).unwrap().saved().blob.clone();
+                let after = fs.power_loss(seed);
+                let blob = HardStateFile::open(&after, Path::new(DIR)).unwrap().saved().blob.clone();
                 assert!(blob == b"vote 1" || blob == b"vote 2", "seed {seed}, I/O {n}: {blob:?}");
             }
         }
     }
 
     #[test]
-    fn two_rotten_slots_are_damage_and_not_a_new_log() {
-        let disk = FaultyDisk::new(1);
-        founded(&disk);
-        let path = HardState::path_in(Path::new(DIR));
-        disk.flip_bit(&path, 70, 0);
-        disk.flip_bit(&path, 4096 + 70, 0);
-        assert!(matches!(HardState::open(&disk, Path::new(DIR)), Err(Error::Corrupt { .. })));
+    fn two_corrupt_slots_are_an_error_not_a_new_log() {
+        let fs = FaultInjectionFileSystem::new(1);
+        create_with_vote(&fs);
+        let path = HardStateFile::path_in(Path::new(DIR));
+        fs.flip_bit(&path, 70, 0);
+        fs.flip_bit(&path, 4096 + 70, 0);
+        assert!(matches!(HardStateFile::open(&fs, Path::new(DIR)), Err(Error::Corrupt { .. })));
     }
 }

@@ -1,30 +1,32 @@
-//! The write-ahead log of one shard (or of the metadata group): raft's log on recycled segments.
+//! The write-ahead log of one shard or of the metadata group: a Raft log stored in recycled segment
+//! files.
 //!
-//! A record is safe on this disk once a sync of it returned; when a caller may be told so is cluster's business. Records
-//! are numbered without gaps. The log may lose its unsynced tail in a crash (cut on open), its tail to a newer leader
-//! ([`truncate`](Wal::truncate)) and its head after a flush ([`purge`](Wal::purge)), but never its middle: damage is an
-//! error that names the place and changes nothing. Payloads are plain bytes.
+//! A record is durable on this disk once its sync has returned; the `cluster` crate decides when to
+//! acknowledge it. Record indexes are contiguous and payloads are opaque. The log can lose its
+//! unsynced tail in a crash (removed on open), its tail to a new leader
+//! ([`truncate`](Wal::truncate)) and its head after a flush ([`purge`](Wal::purge)), but never
+//! records in the middle. Corruption is reported with its location and nothing is modified.
 //!
 //! ```text
 //! DIR/00000000000000000007.wal   full segment     header | record | record | ...
 //! DIR/00000000000000000008.wal   newest segment   header | record | mark | record | zeros
-//! DIR/spare-3                    a segment to be: zeros, or purged records
-//! DIR/hard_state                 raft's vote, and what recovery must know first
+//! DIR/spare-3                    pooled segment   zeros, or purged records
+//! DIR/hard_state                 Raft's vote and recovery metadata
 //! ```
 //!
-//! | file | answers |
+//! | Module | Responsibility |
 //! |---|---|
-//! | [`record`] | one record's bytes |
-//! | `segment` | one file's header, name and durable end |
-//! | `log` | append, sync, mark, truncate, purge |
-//! | `recovery` | open: torn tail or damage? |
-//! | `follow` | a segment's records one after the other, and what lies behind them |
-//! | `sums` | the checksums of stretches that reach over each other |
-//! | `index`, `reader` | where each record lies; reading beside the owner |
-//! | `spares` | segments made ahead and recycled |
-//! | `survey` | what lies on disk, changing nothing |
-//! | `hard_state` | two slots that are never both bad |
-//! | `syncer` | the threads that sync for all logs of a disk |
+//! | [`record`] | Record encoding |
+//! | `segment` | Segment header, file name and synced offset |
+//! | `writer` | Append, sync, mark, truncate, purge |
+//! | `recovery` | Opening a log; distinguishing a torn tail from corruption |
+//! | `record_scanner` | Scanning a segment's records and its tail |
+//! | `prefix_crc` | Checksums of overlapping byte ranges |
+//! | `index`, `reader` | Record offsets; concurrent reads |
+//! | `segment_pool` | Preallocated and recycled segments |
+//! | `inspect` | Read-only inspection |
+//! | `hard_state` | The two-slot hard state file |
+//! | `syncer` | The sync threads shared by all logs on a disk |
 
 mod follow;
 mod hard_state;
@@ -48,216 +50,241 @@ use bytes::Bytes;
 use model::{LogIndex, Term};
 
 use crate::Result;
-use crate::disk::{BLOCK_BYTES, Disk, MAX_WAITING_BYTES};
+use crate::disk::{BLOCK_BYTES, FileSystem, MAX_WAITING_BYTES};
 
-use log::Log;
-use recovery::Recovered;
-use syncer::Request;
+use log::WalInner;
+use recovery::RecoveredWal;
+use syncer::SyncRequest;
 
 pub use hard_state::MAX_HARD_STATE_BYTES;
-pub use metrics::Metrics;
+pub use metrics::WalMetrics;
 pub use reader::WalReader;
 pub use segment::FORMAT;
-pub use survey::{LogSurvey, SegmentSurvey, survey};
-pub use syncer::{Done, Syncer};
+pub use survey::{SegmentReport, WalReport, inspect};
+pub use syncer::{SyncCallback, Syncer};
 
 /// A record to append.
 #[derive(Clone, Copy, Debug)]
 pub struct NewRecord<'a> {
-    /// The caller's own kind of record (1 ..= 127).
+    /// A caller-defined record type in `1..=127`.
     pub kind: u8,
-    /// The term it was proposed in.
+    /// The Raft term in which it was proposed.
     pub term: Term,
-    /// Its index: one above the last.
+    /// Its log index, which must follow that of the previous record.
     pub index: LogIndex,
-    /// The bytes to keep.
+    /// The payload.
     pub payload: &'a [u8],
 }
 
-/// A record read back.
+/// A record read from the WAL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
-    /// The caller's own kind of record.
+    /// The caller-defined record type.
     pub kind: u8,
-    /// The term it was proposed in.
+    /// The Raft term in which it was proposed.
     pub term: Term,
-    /// Its index.
+    /// Its log index.
     pub index: LogIndex,
-    /// Its bytes.
+    /// The payload.
     pub payload: Bytes,
 }
 
-/// Proof that records up to `last` were copied into the log. Not durable.
+/// Proof that records up to `last` were appended. They may not be durable yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Appended {
+pub struct AppendReceipt {
     pub(crate) last: LogIndex,
 }
 
 /// Proof that records up to `last` are durable on this disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Synced {
+pub struct SyncReceipt {
     pub(crate) last: LogIndex,
 }
 
-/// How a log is kept.
+/// Configuration of a WAL.
 #[derive(Clone, Debug)]
 pub struct WalOptions {
     /// The file system.
-    pub disk: Arc<dyn Disk>,
-    /// The threads that sync for all logs of this disk.
+    pub fs: Arc<dyn FileSystem>,
+    /// The sync threads shared by all WALs on this disk.
     pub syncer: Syncer,
-    /// The log's folder.
+    /// The WAL directory.
     pub dir: PathBuf,
-    /// Bytes of the first segment; later ones double up to `max_segment_bytes`.
+    /// Size of the first segment in bytes. Later segments double in size up to `max_segment_bytes`.
     pub first_segment_bytes: u64,
-    /// Bytes of the largest segment.
+    /// Maximum segment size in bytes.
     pub max_segment_bytes: u64,
 }
 
-/// One log. One owner appends, truncates and purges; [`reader`](Wal::reader)s read beside it.
+/// A write-ahead log. A single owner appends, truncates and purges; [`reader`](Wal::reader)s can
+/// read concurrently.
 #[derive(Debug)]
 pub struct Wal {
-    log: Arc<Log>,
+    log: Arc<WalInner>,
 }
 
-/// What a log held when it was opened.
+/// The state of a WAL when it was opened.
 #[derive(Clone, Debug, Default)]
-pub struct Opened {
-    /// The oldest record and its term, if any.
+pub struct RecoveryInfo {
+    /// Term and index of the oldest record, if any.
     pub first: Option<(Term, LogIndex)>,
-    /// The newest record and its term.
+    /// Term and index of the newest record, if any.
     pub last: Option<(Term, LogIndex)>,
-    /// What [`Wal::save_hard_state`] saved last.
+    /// The blob last saved by [`Wal::save_hard_state`].
     pub hard_state: Option<Bytes>,
-    /// Bytes of a torn tail that were cut off.
-    pub cut_bytes: u64,
+    /// Bytes of a torn tail that were truncated.
+    pub torn_bytes: u64,
 }
 
 impl Wal {
-    /// Opens the log in its folder, or founds it: cuts a torn tail, refuses damage in the middle. What it then holds is
-    /// durable.
-    pub fn open(options: WalOptions) -> Result<(Wal, Opened)> {
-        let Recovered { log, opened } = recovery::recover(options)?;
+    /// Opens or creates the WAL and truncates a torn tail. All recovered records are durable on
+    /// return.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Corrupt`](crate::Error::Corrupt) if durable records are corrupt or missing.
+    pub fn open(options: WalOptions) -> Result<(Wal, RecoveryInfo)> {
+        let RecoveredWal { log, info } = recovery::recover(options)?;
         let mut wal = Wal { log };
-        // What was found was synced, and from here on a rotten end of it is damage.
-        wal.mark()?;
-        Ok((wal, opened))
+        // The recovered records are synced. Mark them, so that losing them later is detected as
+        // corruption.
+        wal.write_mark()?;
+        Ok((wal, info))
     }
 
-    /// Copies records into the log: all, or none and an error. [`Error::DiskFull`](crate::Error::DiskFull) leaves the log
-    /// as it was, and the same append succeeds when there is room again.
+    /// Appends all of `records` or none, without syncing.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::DiskFull`](crate::Error::DiskFull) leaves the log unchanged, and the same append
+    /// succeeds once space is available.
     ///
     /// # Panics
     /// If a record does not follow the last one, or is larger than [`record::MAX_PAYLOAD_BYTES`].
-    pub fn append(&mut self, records: &[NewRecord<'_>]) -> Result<Appended> {
+    pub fn append(&mut self, records: &[NewRecord<'_>]) -> Result<AppendReceipt> {
         self.log.append(records)
     }
 
-    /// Whether appending these may wait for the disk, because that is far behind.
-    pub fn may_wait_with(&self, records: &[NewRecord<'_>]) -> bool {
+    /// Returns whether appending `records` may block because too much data is unsynced.
+    pub fn append_may_block(&self, records: &[NewRecord<'_>]) -> bool {
         let bytes: usize = records.iter().map(|new| record::size(new.payload.len())).sum();
         self.log.tail.lock().unsynced_bytes() + (bytes + BLOCK_BYTES) as u64 >= MAX_WAITING_BYTES as u64
     }
 
-    /// Has everything up to `upto` synced by one of the disk's threads, then calls `done` there (which must not block). After a
-    /// failed sync every later append and sync of this log fails too: the process must stop.
-    pub fn sync_then(&self, upto: Appended, done: Done) {
-        self.log.syncer.request(Request { log: self.log.clone(), upto: upto.last, done });
+    /// Syncs the records up to `upto` on a sync thread, then calls `done` on that thread. The
+    /// callback must not block.
+    ///
+    /// After a failed sync, all later appends and syncs of this WAL fail, and the process must
+    /// exit.
+    pub fn sync_async(&self, upto: AppendReceipt, done: SyncCallback) {
+        self.log.syncer.request(SyncRequest { log: self.log.clone(), upto: upto.last, done });
     }
 
-    /// Makes everything appended until now durable before it returns: for what must not be on disk before it.
+    /// Makes all appended records durable before returning. Use this to order other writes after
+    /// them.
     pub fn sync(&self) -> std::result::Result<(), Arc<crate::Error>> {
         self.log.sync()
     }
 
-    /// Saves a small blob (raft's vote) durably before it returns; blocks for two syncs. An empty blob counts as none.
+    /// Durably saves a small blob (Raft's vote). Blocks for two syncs. An empty blob is equivalent
+    /// to none.
     ///
     /// # Panics
     /// If the blob is larger than [`MAX_HARD_STATE_BYTES`].
     pub fn save_hard_state(&mut self, blob: &[u8]) -> Result<()> {
-        let mut hard = self.log.hard.lock();
-        // Not before: the syncing thread's save, for which this one has waited, may have failed.
-        self.log.check()?;
-        let saved = hard.save(|saved| {
+        let mut hard_state = self.log.hard_state.lock();
+        // Check after acquiring the lock: the sync thread may have held it for a save that failed.
+        self.log.ensure_running()?;
+        let saved = hard_state.save(|saved| {
             saved.blob = blob.to_vec();
             saved.durable_end = self.log.durable_end.load(Ordering::Acquire);
         });
         saved.map_err(|e| self.log.stop(e))
     }
 
-    /// Removes `from` and everything after it, durably (a newer leader's tail comes instead).
+    /// Durably removes the record at `from` and all later ones, to be replaced by a new leader's
+    /// entries.
     pub fn truncate(&mut self, from: LogIndex) -> Result<()> {
         self.log.truncate(from)
     }
 
-    /// Everything before `upto` is no longer needed; whole segments are recycled, the newest stays. If `upto` is above the
-    /// next record's index (a snapshot came from elsewhere), the log is emptied and may go on at any index.
+    /// Releases the records before `upto`. Only entire segments are recycled, and the newest is
+    /// kept. If `upto` is beyond the next index, as after installing a snapshot, the log is emptied
+    /// and may continue at any index.
     pub fn purge(&mut self, upto: LogIndex) -> Result<()> {
         self.log.purge(upto)
     }
 
-    /// Ends a fully synced log with a mark now, as the disk's threads do after 100 ms without a sync, and has the hard state say how
-    /// far it reaches: from then on a rotten last record or a lost last segment is damage and not a torn tail. For a clean end.
-    pub fn mark(&mut self) -> Result<()> {
-        self.log.mark().map_err(|e| self.log.stopped_by(&e))?;
+    /// Appends a mark to a fully synced log and saves the durable end in the hard state. Recovery
+    /// then treats a corrupt last record or a missing last segment as corruption, not as a torn
+    /// tail. Call this on clean shutdown; the sync threads also append a mark after 100 ms of
+    /// inactivity.
+    pub fn write_mark(&mut self) -> Result<()> {
+        self.log.write_mark().map_err(|e| self.log.stopped_error(&e))?;
         self.log.save_durable_end()
     }
 
-    /// A handle that asks for room beside the owner.
-    pub fn room(&self) -> WalRoom {
-        WalRoom { log: self.log.clone() }
+    /// Returns a handle for reserving space concurrently with the owner.
+    pub fn space(&self) -> WalSpace {
+        WalSpace { log: self.log.clone() }
     }
 
-    /// A handle that reads beside the owner.
+    /// Returns a handle for reading concurrently with the owner.
     pub fn reader(&self) -> WalReader {
         WalReader { log: self.log.clone() }
     }
 }
 
-/// Waits for a sync or chore of this log that is under way, so that the folder may be opened again.
+/// Waits for any running sync or background job of this WAL, so that the directory can be reopened.
 impl Drop for Wal {
     fn drop(&mut self) {
         self.log.close();
     }
 }
 
-impl Appended {
-    /// The newest record.
+impl AppendReceipt {
+    /// Returns the index of the last appended record.
     pub fn last(self) -> LogIndex {
         self.last
     }
 }
 
-impl Synced {
-    /// The newest record.
+impl SyncReceipt {
+    /// Returns the index of the last synced record.
     pub fn last(self) -> LogIndex {
         self.last
     }
 }
 
-/// Asks for room in a log beside its owner; cheap to clone.
+/// A handle for reserving space in a WAL. Cheap to clone.
 ///
-/// For an owner that cannot say no any more once it appends: it asks first.
+/// For callers that cannot reject a write once it reaches the append, and so must reserve space
+/// first.
 #[derive(Clone, Debug)]
-pub struct WalRoom {
-    log: Arc<Log>,
+pub struct WalSpace {
+    log: Arc<WalInner>,
 }
 
-impl WalRoom {
-    /// Makes sure that records of `bytes` in all, with [`record::size`] for each, can be appended without asking the file
-    /// system for room; [`Error::DiskFull`](crate::Error::DiskFull) if there is none. What others append meanwhile comes off
-    /// it. Where there is no such room yet ([`has`](WalRoom::has)), a segment is written with zeros, which blocks.
+impl WalSpace {
+    /// Ensures that records totalling `bytes`, each measured with [`record::size`], can be appended
+    /// without allocating disk space. Concurrent appends consume the same space. Blocks to create a
+    /// segment unless [`is_available`](WalSpace::is_available) is already true.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::DiskFull`](crate::Error::DiskFull) if the space cannot be allocated.
     pub fn reserve(&self, bytes: u64) -> Result<()> {
         self.log.reserve(bytes)
     }
 
-    /// Whether that is so already: a look at two numbers. `false` where it could not be had at once.
-    pub fn has(&self, bytes: u64) -> bool {
-        self.log.has_room_now(bytes)
+    /// Returns whether `bytes` are already reserved. Performs no I/O, and returns `false` if the
+    /// state cannot be checked immediately.
+    pub fn is_available(&self, bytes: u64) -> bool {
+        self.log.has_space_nonblocking(bytes)
     }
 
-    /// Removes segments that wait to be used again, for a disk that is short of room; blocks. What was made sure of stays.
-    pub fn give_up_spares(&self) {
-        self.log.give_up_spares();
+    /// Deletes pooled segments to free disk space, keeping any reserved space. Blocks.
+    pub fn shrink_pool(&self) {
+        self.log.shrink_pool();
     }
 }

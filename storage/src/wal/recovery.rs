@@ -1,17 +1,18 @@
-//! Opens a log: what is there, what was torn, what is damaged.
+//! WAL recovery: finds the valid records and distinguishes a torn tail from corruption.
 //!
-//! Everything is read by `pread`, so that a bad sector is an error. Records are followed from the oldest segment on, each
-//! must carry its predecessor's checksum and index. At the first place B where no such record is, the question is whether
-//! a crash tore the unsynced end off or whether bytes that were safe are damaged. It is damage if
+//! All reads use `pread`, so a bad sector is an error. Records are scanned from the oldest segment
+//! on, and each must carry its predecessor's checksum and the next index. Let B be the first offset
+//! without such a record. The log is corrupt if
 //!
-//! 1. a later segment exists (it got its name only after everything before it was durable), or
-//! 2. any record of this segment's epoch behind B says that it was durable beyond B, or
-//! 3. the hard state says that the record expected at B was durable, or
-//! 4. the file is shorter than it was made.
+//! 1. a later segment exists (a segment is published only after all earlier data is durable), or
+//! 2. a record of this segment's epoch after B has a durable offset beyond B, or
+//! 3. the hard state shows that the record expected at B was durable, or
+//! 4. the file is shorter than its header specifies.
 //!
-//! Damage is an error that names the file and the offset; nothing is changed. Otherwise the tail is torn: everything from B
-//! on was never acknowledged, is overwritten with zeros, and the rest is synced before anybody hears of it. A record that
-//! rotted after it was synced, with nothing behind it, looks like a torn tail; the mark behind it is there to tell.
+//! Corruption is reported with the file and offset, and nothing is modified. Otherwise the tail is
+//! torn: the data from B on was never acknowledged, so it is zeroed, and the remaining records are
+//! synced before they are returned. A synced last record that is corrupted later would look like a
+//! torn tail; the mark after it prevents that.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,292 +23,312 @@ use std::sync::atomic::AtomicU64;
 
 use parking_lot::{Mutex, RwLock};
 
-use super::follow::{Chain, Followed, TailFound, Window};
-use super::hard_state::HardState;
-use super::index::{Index, IndexedSegment};
-use super::log::{Log, Tail, zero};
+use super::follow::{RecordChain, RecordScanner, SegmentRecords, TailScan};
+use super::hard_state::HardStateFile;
+use super::index::{IndexedSegment, WalIndex};
+use super::log::{WalInner, WalTail, write_zeros};
 use super::record;
-use super::segment::{self, Body, HEADER_BYTES, Header, LogSegment, ReadFn};
-use super::spares::{self, MAX_SPARES, Spares};
-use super::{Opened, WalOptions};
-use crate::disk::Disk;
+use super::segment::{self, HEADER_BYTES, LogSegment, ReadFn, SegmentFile, SegmentHeader};
+use super::spares::{self, MAX_POOLED_SEGMENTS, SegmentPool};
+use super::{RecoveryInfo, WalOptions};
+use crate::disk::FileSystem;
 use crate::{Error, Result};
 
-/// A log that was opened.
-pub(super) struct Recovered {
-    pub(super) log: Arc<Log>,
-    pub(super) opened: Opened,
+/// An opened WAL and its recovered state.
+pub(super) struct RecoveredWal {
+    pub(super) log: Arc<WalInner>,
+    pub(super) info: RecoveryInfo,
 }
 
-pub(super) fn recover(options: WalOptions) -> Result<Recovered> {
-    let WalOptions { disk, syncer, dir, first_segment_bytes, max_segment_bytes } = options;
-    assert!(first_segment_bytes >= 2 * HEADER_BYTES && first_segment_bytes <= max_segment_bytes, "segments have a sensible size");
-    assert!(max_segment_bytes <= u64::from(u32::MAX), "offsets in a segment have 32 bits");
-    disk.create_dir_all(&dir).map_err(|e| Error::io("create", &dir, e))?;
+pub(super) fn recover(options: WalOptions) -> Result<RecoveredWal> {
+    let WalOptions { fs, syncer, dir, first_segment_bytes, max_segment_bytes } = options;
+    assert!(first_segment_bytes >= 2 * HEADER_BYTES && first_segment_bytes <= max_segment_bytes, "invalid segment sizes");
+    assert!(max_segment_bytes <= u64::from(u32::MAX), "segment offsets must fit in 32 bits");
+    fs.create_dir_all(&dir).map_err(|e| Error::io("create", &dir, e))?;
     if let Some(parent) = dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {
-        disk.sync_dir(parent).map_err(|e| Error::io("sync", parent, e))?;
+        fs.sync_dir(parent).map_err(|e| Error::io("sync", parent, e))?;
     }
-    let found = Found::list(&*disk, &dir)?;
-    // A process that was killed may have renamed a segment and not synced its name: what is acknowledged from here on
-    // must not hang on that.
-    let folder = disk.folder(&dir).map_err(|e| Error::io("open", &dir, e))?;
-    folder.sync().map_err(|e| Error::SyncFailed { path: dir.clone(), source: e })?;
-    let mut hard = match found.hard_state {
-        true => HardState::open(&*disk, &dir)?,
-        false => found_hard_state(&*disk, &dir, &found)?,
+    let listing = WalDirListing::list(&*fs, &dir)?;
+    // A killed process may have renamed a segment without syncing the directory. Future
+    // acknowledgements must not depend on an unsynced rename.
+    let dir_handle = fs.open_dir(&dir).map_err(|e| Error::io("open", &dir, e))?;
+    dir_handle.sync().map_err(|e| Error::SyncFailed { path: dir.clone(), source: e })?;
+    let mut hard_state = match listing.has_hard_state {
+        true => HardStateFile::open(&*fs, &dir)?,
+        false => create_hard_state(&*fs, &dir, &listing)?,
     };
-    let identity = hard.saved().identity;
-    let mut segments = found.segments;
-    finish_cut(&*disk, &dir, &mut hard, &mut segments)?;
+    let identity = hard_state.saved().identity;
+    let mut segments = listing.segments;
+    finish_truncation(&*fs, &dir, &mut hard_state, &mut segments)?;
 
-    let mut chain = Chain::default();
-    let mut index = Index::default();
-    let mut tail = Tail::default();
-    let mut cut_bytes = 0;
+    let mut chain = RecordChain::default();
+    let mut index = WalIndex::default();
+    let mut tail = WalTail::default();
+    let mut torn_bytes = 0;
     let paths: Vec<(u64, PathBuf)> = segments.into_iter().collect();
     for (i, (number, path)) in paths.iter().enumerate() {
-        let newest = i + 1 == paths.len();
-        let (indexed, end) = match newest {
+        let is_newest = i + 1 == paths.len();
+        let (indexed, end) = match is_newest {
             false => {
-                let indexed = sealed_segment(&*disk, path, *number, identity, &mut chain)?;
+                let indexed = recover_sealed_segment(&*fs, path, *number, identity, &mut chain)?;
                 let end = indexed.end;
                 (indexed, end)
             }
             true => {
-                let last = newest_segment(&*disk, path, *number, identity, &mut chain, hard.saved().durable_end)?;
-                cut_bytes = last.cut_bytes;
+                let last = recover_newest_segment(&*fs, path, *number, identity, &mut chain, hard_state.saved().durable_end)?;
+                torn_bytes = last.torn_bytes;
                 (last.indexed, last.end)
             }
         };
-        if newest {
+        if is_newest {
             tail.active = Some(indexed.segment.clone());
             tail.end = end;
             tail.previous_crc = chain.crc;
             tail.next = chain.next;
-            tail.number = *number;
+            tail.segment_number = *number;
             tail.ends_with_mark = end > indexed.end;
         }
         index.segments.push_back(indexed);
     }
     if paths.is_empty() {
-        refuse_if_lost(&dir, hard.saved().durable_end)?;
+        ensure_no_records_lost(&dir, hard_state.saved().durable_end)?;
     }
-    let opened = Opened {
+    let info = RecoveryInfo {
         first: chain.first,
         last: chain.last,
-        hard_state: Some(&hard.saved().blob).filter(|blob| !blob.is_empty()).map(|blob| blob.clone().into()),
-        cut_bytes,
+        hard_state: Some(&hard_state.saved().blob).filter(|blob| !blob.is_empty()).map(|blob| blob.clone().into()),
+        torn_bytes,
     };
-    let log = Arc::new(Log {
+    let log = Arc::new(WalInner {
         durable_end: AtomicU64::new(tail.next.map_or(0, |next| next.0)),
-        wanted: AtomicU64::new(0),
-        disk,
+        requested_bytes: AtomicU64::new(0),
+        fs,
         dir,
-        folder,
-        lane: syncer.lane(),
+        dir_handle,
+        sync_queue: syncer.assign_queue(),
         syncer,
         identity,
         first_segment_bytes,
         max_segment_bytes,
         tail: Mutex::new(tail),
         index: RwLock::new(index),
-        spares: Mutex::new(found.spares),
-        syncing: Mutex::new(()),
-        tidying: Mutex::new(()),
-        preparing: Mutex::new(()),
-        hard: Mutex::new(hard),
+        pool: Mutex::new(listing.pool),
+        sync_lock: Mutex::new(()),
+        recycle_lock: Mutex::new(()),
+        prepare_lock: Mutex::new(()),
+        hard_state: Mutex::new(hard_state),
         stopped: OnceLock::new(),
     });
     if paths.is_empty() {
-        // The first append of a new log should not wait for zeros either.
-        log.prepare(first_segment_bytes);
+        // Preallocate, so that the first append does not wait for a segment to be zero-filled.
+        log.preallocate(first_segment_bytes);
     }
-    Ok(Recovered { log, opened })
+    Ok(RecoveredWal { log, info })
 }
 
-/// What lies in a log's folder.
-struct Found {
+/// The contents of a WAL directory.
+struct WalDirListing {
     segments: BTreeMap<u64, PathBuf>,
-    spares: Spares,
-    hard_state: bool,
+    pool: SegmentPool,
+    has_hard_state: bool,
 }
 
-impl Found {
-    /// Lists the folder and removes what a crash left half made.
-    fn list(disk: &dyn Disk, dir: &Path) -> Result<Found> {
-        let mut found = Found { segments: BTreeMap::new(), spares: Spares::default(), hard_state: false };
-        for path in disk.list(dir).map_err(|e| Error::io("list", dir, e))? {
-            if let Some(number) = segment::number_of(&path) {
-                found.segments.insert(number, path);
-            } else if let Some(number) = spares::number_of(&path) {
-                found.spares.next_name = found.spares.next_name.max(number);
-                let len = disk.open(&path).and_then(|file| file.len()).map_err(|e| Error::io("open", &path, e))?;
-                found.spares.cold.push((path, len));
-            } else if path == HardState::path_in(dir) {
-                found.hard_state = true;
+impl WalDirListing {
+    /// Lists the directory and removes temporary files left by a crash.
+    fn list(fs: &dyn FileSystem, dir: &Path) -> Result<WalDirListing> {
+        let mut listing = WalDirListing { segments: BTreeMap::new(), pool: SegmentPool::default(), has_hard_state: false };
+        for path in fs.list(dir).map_err(|e| Error::io("list", dir, e))? {
+            if let Some(number) = segment::parse_segment_number(&path) {
+                listing.segments.insert(number, path);
+            } else if let Some(number) = spares::parse_pool_file_number(&path) {
+                listing.pool.last_file_number = listing.pool.last_file_number.max(number);
+                let len = fs.open(&path).and_then(|file| file.len()).map_err(|e| Error::io("open", &path, e))?;
+                listing.pool.unopened.push((path, len));
+            } else if path == HardStateFile::path_in(dir) {
+                listing.has_hard_state = true;
             } else if path.extension().is_some_and(|extension| extension == "new") {
-                disk.remove(&path).map_err(|e| Error::io("remove", &path, e))?;
+                fs.remove(&path).map_err(|e| Error::io("remove", &path, e))?;
             }
         }
-        // The longest are kept.
-        found.spares.cold.sort_unstable_by_key(|(_, len)| std::cmp::Reverse(*len));
-        let kept = found.spares.cold.iter().take(MAX_SPARES).filter(|(_, len)| *len >= 2 * HEADER_BYTES).count();
-        for (path, _) in found.spares.cold.split_off(kept) {
-            disk.remove(&path).map_err(|e| Error::io("remove", &path, e))?;
+        // Keep the largest pooled segments.
+        listing.pool.unopened.sort_unstable_by_key(|(_, len)| std::cmp::Reverse(*len));
+        let kept = listing.pool.unopened.iter().take(MAX_POOLED_SEGMENTS).filter(|(_, len)| *len >= 2 * HEADER_BYTES).count();
+        for (path, _) in listing.pool.unopened.split_off(kept) {
+            fs.remove(&path).map_err(|e| Error::io("remove", &path, e))?;
         }
-        Ok(found)
+        Ok(listing)
     }
 }
 
-/// A log without segments is one that never had a durable record.
-pub(super) fn refuse_if_lost(dir: &Path, durable_end: u64) -> Result<()> {
+/// Fails if the hard state shows durable records. Called when there are no segments.
+pub(super) fn ensure_no_records_lost(dir: &Path, durable_end: u64) -> Result<()> {
     if durable_end == 0 {
         return Ok(());
     }
-    let what = format!("records before {durable_end} were durable, but there is no segment");
-    Err(Error::Corrupt { path: dir.to_owned(), at: 0, what })
+    let reason = format!("no segments found, but records before index {durable_end} were durable");
+    Err(Error::Corrupt { path: dir.to_owned(), offset: 0, reason })
 }
 
-fn found_hard_state(disk: &dyn Disk, dir: &Path, found: &Found) -> Result<HardState> {
-    if !found.segments.is_empty() {
-        // It is made before the first segment: it was there.
-        let what = "it is missing beside the log's segments, and with it a vote that must not be forgotten".to_owned();
-        return Err(Error::Corrupt { path: HardState::path_in(dir), at: 0, what });
+fn create_hard_state(fs: &dyn FileSystem, dir: &Path, listing: &WalDirListing) -> Result<HardStateFile> {
+    if !listing.segments.is_empty() {
+        // The hard state is created before the first segment, so it has been lost.
+        let reason = "the hard state file, which holds the Raft vote, is missing although segments exist".to_owned();
+        return Err(Error::Corrupt { path: HardStateFile::path_in(dir), offset: 0, reason });
     }
-    let nonce = || disk.nonce().map(u128::from).map_err(|e| Error::io("draw an identity for", dir, e));
+    let nonce = || fs.nonce().map(u128::from).map_err(|e| Error::io("generate an identity for", dir, e));
     let identity = nonce()? << 64 | nonce()?;
-    HardState::found(disk, dir, identity)
+    HardStateFile::create(fs, dir, identity)
 }
 
-/// Finishes a truncation that a crash interrupted.
-fn finish_cut(disk: &dyn Disk, dir: &Path, hard: &mut HardState, segments: &mut BTreeMap<u64, PathBuf>) -> Result<()> {
-    let Some((number, offset)) = hard.saved().cut else { return Ok(()) };
+/// Completes a truncation that was interrupted by a crash.
+fn finish_truncation(fs: &dyn FileSystem, dir: &Path, hard_state: &mut HardStateFile, segments: &mut BTreeMap<u64, PathBuf>) -> Result<()> {
+    let Some((number, offset)) = hard_state.saved().truncation else { return Ok(()) };
     let Some(path) = segments.get(&number).cloned() else {
         return Err(Error::Corrupt {
-            path: segment::path_of(dir, number),
-            at: offset,
-            what: "it is missing while it was truncated".to_owned(),
+            path: segment::segment_path(dir, number),
+            offset: offset,
+            reason: "the segment that was being truncated is missing".to_owned(),
         });
     };
-    for gone in segments.split_off(&(number + 1)).values() {
-        disk.remove(gone).map_err(|e| Error::io("remove", gone, e))?;
+    for later_path in segments.split_off(&(number + 1)).values() {
+        fs.remove(later_path).map_err(|e| Error::io("remove", later_path, e))?;
     }
-    let len = disk.open(&path).and_then(|file| file.len()).map_err(|e| Error::io("open", &path, e))?;
-    let file = disk.segment(&path, len).map_err(|e| Error::io("open", &path, e))?;
-    let header = read_header(&path, number, hard.saved().identity, &|at, buf| file.read(at, buf))?;
-    let segment = LogSegment::new(Body::Writable(file), path.clone(), None, &header, offset);
+    let len = fs.open(&path).and_then(|file| file.len()).map_err(|e| Error::io("open", &path, e))?;
+    let file = fs.open_segment(&path, len).map_err(|e| Error::io("open", &path, e))?;
+    let header = read_header(&path, number, hard_state.saved().identity, &|at, buf| file.read(at, buf))?;
+    let segment = LogSegment::new(SegmentFile::Writable(file), path.clone(), None, &header, offset);
     let failed = |source| Error::SyncFailed { path: path.clone(), source };
-    zero(&segment, offset, len).map_err(failed)?;
-    disk.sync_dir(dir).map_err(failed)?;
-    hard.save(|saved| saved.cut = None)
+    write_zeros(&segment, offset, len).map_err(failed)?;
+    fs.sync_dir(dir).map_err(failed)?;
+    hard_state.save(|saved| saved.truncation = None)
 }
 
-fn read_header(path: &Path, number: u64, identity: u128, read: ReadFn<'_>) -> Result<Header> {
+fn read_header(path: &Path, number: u64, identity: u128, read: ReadFn<'_>) -> Result<SegmentHeader> {
     let mut bytes = [0; HEADER_BYTES as usize];
     match read(0, &mut bytes) {
         Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => {
-            return Err(Error::Corrupt { path: path.to_owned(), at: 0, what: "it is shorter than its header".to_owned() });
+            return Err(Error::Corrupt {
+                path: path.to_owned(),
+                offset: 0,
+                reason: "the file is shorter than the segment header".to_owned(),
+            });
         }
         other => other.map_err(|e| Error::io("read", path, e))?,
     }
-    let header = Header::decode(&bytes, path)?;
+    let header = SegmentHeader::decode(&bytes, path)?;
     if header.identity != identity {
-        return Err(Error::Corrupt { path: path.to_owned(), at: 16, what: "it belongs to another log".to_owned() });
+        return Err(Error::Corrupt { path: path.to_owned(), offset: 16, reason: "the segment belongs to another WAL".to_owned() });
     }
     if header.number != number {
-        let what = format!("it says that it is segment {}", header.number);
-        return Err(Error::Corrupt { path: path.to_owned(), at: 32, what });
+        let reason = format!("the header has segment number {}, which does not match the file name", header.number);
+        return Err(Error::Corrupt { path: path.to_owned(), offset: 32, reason });
     }
     Ok(header)
 }
 
-fn sealed_segment(disk: &dyn Disk, path: &Path, number: u64, identity: u128, chain: &mut Chain) -> Result<IndexedSegment> {
-    let file = disk.open(path).map_err(|e| Error::io("open", path, e))?;
-    let len = file.len().map_err(|e| Error::io("open", path, e))?;
-    let read = |at, buf: &mut [u8]| file.read_exact_at(buf, at);
-    let (header, records) = judge_sealed(path, number, identity, chain, len, &read)?;
-    let end = records.end;
-    let segment = LogSegment::new(Body::Sealed { file: file.clone(), len }, path.to_owned(), None, &header, end);
-    Ok(IndexedSegment { segment: Arc::new(segment), first: header.first, offsets: records.offsets, end: records.last_end })
-}
-
-/// Reads a segment that another one follows. Whether it is whole is told by that one.
-pub(super) fn judge_sealed(
+fn recover_sealed_segment(
+    fs: &dyn FileSystem,
     path: &Path,
     number: u64,
     identity: u128,
-    chain: &mut Chain,
+    chain: &mut RecordChain,
+) -> Result<IndexedSegment> {
+    let file = fs.open(path).map_err(|e| Error::io("open", path, e))?;
+    let len = file.len().map_err(|e| Error::io("open", path, e))?;
+    let read = |at, buf: &mut [u8]| file.read_exact_at(buf, at);
+    let (header, records) = scan_sealed_segment(path, number, identity, chain, len, &read)?;
+    let end = records.end;
+    let segment = LogSegment::new(SegmentFile::ReadOnly { file: file.clone(), len }, path.to_owned(), None, &header, end);
+    Ok(IndexedSegment { segment: Arc::new(segment), first: header.first, offsets: records.offsets, end: records.last_end })
+}
+
+/// Scans a segment that is not the newest. Its completeness is checked against the next segment's
+/// header.
+pub(super) fn scan_sealed_segment(
+    path: &Path,
+    number: u64,
+    identity: u128,
+    chain: &mut RecordChain,
     len: u64,
     read: ReadFn<'_>,
-) -> Result<(Header, Followed)> {
+) -> Result<(SegmentHeader, SegmentRecords)> {
     let header = read_header(path, number, identity, read)?;
-    chain.enter(&header, path)?;
-    let records = Window::new(path, record::seed(header.epoch), len, read).follow(chain)?;
+    chain.enter_segment(&header, path)?;
+    let records = RecordScanner::new(path, record::seed(header.epoch), len, read).scan_records(chain)?;
     chain.stop = Some((path.to_owned(), records.end, records.stop));
     Ok((header, records))
 }
 
-struct Newest {
+struct ActiveSegment {
     indexed: IndexedSegment,
-    /// Where the next record goes.
+    /// Offset of the next append.
     end: u64,
-    cut_bytes: u64,
+    torn_bytes: u64,
 }
 
-fn newest_segment(disk: &dyn Disk, path: &Path, number: u64, identity: u128, chain: &mut Chain, durable_end: u64) -> Result<Newest> {
-    let len = length_of(disk, path)?;
-    let file = disk.segment(path, len).map_err(|e| Error::io("open", path, e))?;
-    // Opened after that, it has nothing stale from the page cache, and has it for what may be very many small reads.
-    let cached = disk.open(path).map_err(|e| Error::io("open", path, e))?;
+fn recover_newest_segment(
+    fs: &dyn FileSystem,
+    path: &Path,
+    number: u64,
+    identity: u128,
+    chain: &mut RecordChain,
+    durable_end: u64,
+) -> Result<ActiveSegment> {
+    let len = segment_len(fs, path)?;
+    let file = fs.open_segment(path, len).map_err(|e| Error::io("open", path, e))?;
+    // Opening the segment above dropped stale pages. This handle uses the page cache, because the
+    // scan may make many small reads.
+    let cached = fs.open(path).map_err(|e| Error::io("open", path, e))?;
     let read = |at, buf: &mut [u8]| cached.read_exact_at(buf, at);
-    let (header, records, tail) = judge_newest(path, number, identity, chain, durable_end, len, &read)?;
-    let segment = LogSegment::new(Body::Writable(file.clone()), path.to_owned(), None, &header, records.end);
+    let (header, records, tail) = scan_newest_segment(path, number, identity, chain, durable_end, len, &read)?;
+    let segment = LogSegment::new(SegmentFile::Writable(file.clone()), path.to_owned(), None, &header, records.end);
     let failed = |source| Error::SyncFailed { path: path.to_owned(), source };
     if tail.is_dirty {
-        zero(&segment, records.end, len).map_err(failed)?;
+        write_zeros(&segment, records.end, len).map_err(failed)?;
     }
-    // A killed process may have left records that are written and not synced.
+    // A killed process may have left records that were written but not synced.
     file.sync(0, records.end).map_err(failed)?;
-    segment.go_on_at(records.end)?;
+    segment.prepare_append_at(records.end)?;
     let indexed = IndexedSegment { segment: Arc::new(segment), first: header.first, offsets: records.offsets, end: records.last_end };
-    Ok(Newest { indexed, end: records.end, cut_bytes: tail.cut_bytes })
+    Ok(ActiveSegment { indexed, end: records.end, torn_bytes: tail.torn_bytes })
 }
 
-pub(super) fn length_of(disk: &dyn Disk, path: &Path) -> Result<u64> {
-    let len = disk.open(path).and_then(|file| file.len()).map_err(|e| Error::io("open", path, e))?;
+pub(super) fn segment_len(fs: &dyn FileSystem, path: &Path) -> Result<u64> {
+    let len = fs.open(path).and_then(|file| file.len()).map_err(|e| Error::io("open", path, e))?;
     if len <= HEADER_BYTES {
-        return Err(Error::Corrupt { path: path.to_owned(), at: 0, what: format!("it was cut short to {len} bytes") });
+        return Err(Error::Corrupt { path: path.to_owned(), offset: 0, reason: format!("the file is truncated to {len} bytes") });
     }
     Ok(len)
 }
 
-/// Reads the newest segment: its records and what lies behind them, or the error that it is damaged. Changes nothing.
-pub(super) fn judge_newest(
+/// Scans the records and the tail of the newest segment without modifying it. Fails if it is
+/// corrupt.
+pub(super) fn scan_newest_segment(
     path: &Path,
     number: u64,
     identity: u128,
-    chain: &mut Chain,
+    chain: &mut RecordChain,
     durable_end: u64,
     len: u64,
     read: ReadFn<'_>,
-) -> Result<(Header, Followed, TailFound)> {
+) -> Result<(SegmentHeader, SegmentRecords, TailScan)> {
     let header = read_header(path, number, identity, read)?;
     if len < header.length {
-        let what = format!("it was cut short to {len} bytes of {}, and records with it", header.length);
-        return Err(Error::Corrupt { path: path.to_owned(), at: len, what });
+        let reason = format!("the file is truncated to {len} of {} bytes", header.length);
+        return Err(Error::Corrupt { path: path.to_owned(), offset: len, reason });
     }
-    chain.enter(&header, path)?;
-    let mut window = Window::new(path, record::seed(header.epoch), len, read);
-    let records = window.follow(chain)?;
-    let tail = window.after(records.end, chain, header.recycled)?;
-    if let Some(proof) = tail.proof {
-        let what = format!("{}, and the record at byte {proof} says that it was durable", records.stop);
-        return Err(Error::Corrupt { path: path.to_owned(), at: records.end, what });
+    chain.enter_segment(&header, path)?;
+    let mut scanner = RecordScanner::new(path, record::seed(header.epoch), len, read);
+    let records = scanner.scan_records(chain)?;
+    let tail = scanner.scan_tail(records.end, chain, header.recycled)?;
+    if let Some(proof) = tail.durability_proof {
+        let reason = format!("{}, but the record at byte {proof} shows that this offset was durable", records.stop);
+        return Err(Error::Corrupt { path: path.to_owned(), offset: records.end, reason });
     }
-    let expected = chain.next.expect("the header names the first index").0;
+    let expected = chain.next.expect("the segment header sets the next index").0;
     if durable_end > expected {
-        let what = format!("{}, but every record before {durable_end} was durable and {expected} is missing", records.stop);
-        return Err(Error::Corrupt { path: path.to_owned(), at: records.end, what });
+        let reason = format!("{}; record {expected} is missing, but all records before {durable_end} were durable", records.stop);
+        return Err(Error::Corrupt { path: path.to_owned(), offset: records.end, reason });
     }
     Ok((header, records, tail))
 }

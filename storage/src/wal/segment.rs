@@ -1,18 +1,20 @@
-//! One file of the log: its name, its header, and how much of it is durable.
+//! A WAL segment: its file name, header and synced offset.
 //!
 //! ```text
-//! segment = | header 4096 | record | record | ... | zeros, or records of the file's earlier life |
-//! header  = | "allu-wal" | format u32 | flags u32 | log identity u128 | number u64 | epoch u64 | first_index u64 |
-//!           | previous_crc u32 | length u64 | zeros ... | crc32c u32 |
+//! segment = | header 4096 | record | record | ... | zeros, or stale records if recycled |
+//! header  = | "allu-wal" | format u32 | flags u32 | log identity u128 | number u64 |
+//!           | epoch u64 | first_index u64 | previous_crc u32 | length u64 |
+//!           | zeros ... | crc32c u32 |
 //! ```
 //!
-//! Segments are numbered from 1 without gaps and named `<number, 20 digits>.wal`. A file gets that name only once its
-//! header, its first records and the whole segment before it are durable, so a segment that has a successor is complete:
-//! it ends where the successor's `first_index` and `previous_crc` say. `epoch` is random and seeds every record's
-//! checksum: a recycled file's old records are not taken for new ones. Flag 1 says that the file is recycled.
+//! Segments are numbered consecutively from 1 and named `<number, 20 digits>.wal`. A segment is
+//! published under that name only after its header, its first records and the entire previous
+//! segment are durable. A segment with a successor is therefore complete, and must end where the
+//! successor's `first_index` and `previous_crc` specify. `epoch` is random and seeds every record
+//! checksum, which invalidates the stale records of a recycled file. Flag 1 marks a recycled file.
 //!
-//! The header's checksum is its last four bytes and covers the 4092 before it, in every format to come: a damaged format
-//! number is damage and not a newer program's file.
+//! In every format version, the last four bytes of the header are the checksum of the
+//! preceding 4092. A corrupt version number is therefore not mistaken for a newer format.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -25,32 +27,32 @@ use super::record;
 use crate::disk::{ReadAt, Segment};
 use crate::{Error, Result};
 
-/// Where a segment's first record begins.
+/// Size of the segment header in bytes, and thus the offset of the first record.
 pub(super) const HEADER_BYTES: u64 = 4096;
-/// The newest segment format that this program reads, and the one it writes.
+/// The segment format version that this binary writes, and the newest it reads.
 pub const FORMAT: u32 = 1;
 const MAGIC: &[u8; 8] = b"allu-wal";
 const RECYCLED: u32 = 1;
-const CRC_AT: usize = HEADER_BYTES as usize - 4;
+const CRC_OFFSET: usize = HEADER_BYTES as usize - 4;
 
-/// Fills a buffer with the bytes of a segment from an offset on, or fails.
+/// Fills a buffer from the given offset of a segment.
 pub(super) type ReadFn<'a> = &'a dyn Fn(u64, &mut [u8]) -> io::Result<()>;
 
-/// What a segment says about itself.
+/// The header of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Header {
+pub(super) struct SegmentHeader {
     pub(super) identity: u128,
     pub(super) number: u64,
     pub(super) epoch: u64,
     pub(super) first: LogIndex,
     pub(super) previous_crc: u32,
-    /// Bytes of the whole file: a shorter one was cut.
+    /// File size in bytes, used to detect truncation.
     pub(super) length: u64,
-    /// Whether the file may hold bytes of an earlier life behind the last record.
+    /// Whether stale data from an earlier use may follow the last record.
     pub(super) recycled: bool,
 }
 
-impl Header {
+impl SegmentHeader {
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(HEADER_BYTES as usize);
         out.extend_from_slice(MAGIC);
@@ -62,27 +64,28 @@ impl Header {
         out.extend_from_slice(&self.first.0.to_le_bytes());
         out.extend_from_slice(&self.previous_crc.to_le_bytes());
         out.extend_from_slice(&self.length.to_le_bytes());
-        out.resize(CRC_AT, 0);
+        out.resize(CRC_OFFSET, 0);
         let crc = crc32c::crc32c(&out);
         out.extend_from_slice(&crc.to_le_bytes());
         out
     }
 
-    pub(super) fn decode(bytes: &[u8; HEADER_BYTES as usize], path: &Path) -> Result<Header> {
-        let corrupt = |at: usize, what: &str| Error::Corrupt { path: path.to_owned(), at: at as u64, what: what.to_owned() };
-        let u32_at = |at: usize| u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"));
-        let u64_at = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"));
+    pub(super) fn decode(bytes: &[u8; HEADER_BYTES as usize], path: &Path) -> Result<SegmentHeader> {
+        let corrupt =
+            |offset: usize, reason: &str| Error::Corrupt { path: path.to_owned(), offset: offset as u64, reason: reason.to_owned() };
+        let u32_at = |offset: usize| u32::from_le_bytes(bytes[offset..offset + 4].try_into().expect("four bytes"));
+        let u64_at = |offset: usize| u64::from_le_bytes(bytes[offset..offset + 8].try_into().expect("eight bytes"));
         if &bytes[..8] != MAGIC {
-            return Err(corrupt(0, "it does not begin like a segment of a log"));
+            return Err(corrupt(0, "bad magic number: not a WAL segment"));
         }
-        if crc32c::crc32c(&bytes[..CRC_AT]) != u32_at(CRC_AT) {
-            return Err(corrupt(CRC_AT, "the header's checksum does not match"));
+        if crc32c::crc32c(&bytes[..CRC_OFFSET]) != u32_at(CRC_OFFSET) {
+            return Err(corrupt(CRC_OFFSET, "segment header checksum mismatch"));
         }
-        let found = u32_at(8);
-        if found > FORMAT {
-            return Err(Error::NewerFormat { path: path.to_owned(), found, known: FORMAT });
+        let version = u32_at(8);
+        if version > FORMAT {
+            return Err(Error::NewerFormat { path: path.to_owned(), found: version, supported: FORMAT });
         }
-        Ok(Header {
+        Ok(SegmentHeader {
             identity: u128::from_le_bytes(bytes[16..32].try_into().expect("sixteen bytes")),
             number: u64_at(32),
             epoch: u64_at(40),
@@ -94,60 +97,61 @@ impl Header {
     }
 }
 
-/// The name of a segment in the log's folder.
-pub(super) fn path_of(dir: &Path, number: u64) -> PathBuf {
+/// Returns the path of segment `number`.
+pub(super) fn segment_path(dir: &Path, number: u64) -> PathBuf {
     dir.join(format!("{number:020}.wal"))
 }
 
-/// The number in a segment's name, if it is one.
-pub(super) fn number_of(path: &Path) -> Option<u64> {
+/// Parses the segment number from a path. Returns `None` for other files.
+pub(super) fn parse_segment_number(path: &Path) -> Option<u64> {
     let digits = path.file_name()?.to_str()?.strip_suffix(".wal")?;
     if digits.len() == 20 && digits.bytes().all(|b| b.is_ascii_digit()) { digits.parse().ok() } else { None }
 }
 
-/// How a segment's bytes are reached. Only segments that were written by this process, and the newest, can be written.
+/// The file behind a segment. Only the newest segment and those written by this process are
+/// writable.
 #[derive(Debug)]
-pub(super) enum Body {
+pub(super) enum SegmentFile {
     Writable(Arc<dyn Segment>),
-    Sealed { file: Arc<dyn ReadAt>, len: u64 },
+    ReadOnly { file: Arc<dyn ReadAt>, len: u64 },
 }
 
-/// A segment in use. Readers and the syncing thread hold it beside the log's owner; the file is recycled when the last
-/// of them has let go.
+/// An open segment, shared by the WAL's owner, readers and the sync thread. The file is recycled
+/// only after the last reference is dropped.
 #[derive(Debug)]
 pub(super) struct LogSegment {
-    body: Body,
-    /// The name it has once it is published.
+    file: SegmentFile,
+    /// The final path, used once the segment is published.
     pub(super) path: PathBuf,
-    /// The name it has until then; none if it was found published.
-    pub(super) unpublished: Option<PathBuf>,
+    /// The path until it is published. `None` if it was already published when opened.
+    pub(super) temp_path: Option<PathBuf>,
     pub(super) number: u64,
-    /// The seed of its records' checksums.
+    /// The seed of its record checksums.
     pub(super) seed: u32,
     published: AtomicBool,
-    /// Everything before this offset is durable. Changed only by whoever holds the log's `syncing` lock.
+    /// All data before this offset is durable. Modified only under the WAL's `sync_lock`.
     synced: AtomicU64,
 }
 
 impl LogSegment {
-    pub(super) fn new(body: Body, path: PathBuf, unpublished: Option<PathBuf>, header: &Header, synced: u64) -> LogSegment {
+    pub(super) fn new(file: SegmentFile, path: PathBuf, temp_path: Option<PathBuf>, header: &SegmentHeader, synced: u64) -> LogSegment {
         LogSegment {
-            body,
+            file,
             path,
-            published: AtomicBool::new(unpublished.is_none()),
-            unpublished,
+            published: AtomicBool::new(temp_path.is_none()),
+            temp_path,
             number: header.number,
             seed: record::seed(header.epoch),
             synced: AtomicU64::new(synced),
         }
     }
 
-    /// The same segment, opened to be written too.
-    pub(super) fn reopened(&self, file: Arc<dyn Segment>) -> LogSegment {
+    /// Returns a copy of this segment backed by a writable file.
+    pub(super) fn with_writable_file(&self, file: Arc<dyn Segment>) -> LogSegment {
         LogSegment {
-            body: Body::Writable(file),
+            file: SegmentFile::Writable(file),
             path: self.path.clone(),
-            unpublished: None,
+            temp_path: None,
             number: self.number,
             seed: self.seed,
             published: AtomicBool::new(true),
@@ -156,43 +160,44 @@ impl LogSegment {
     }
 
     pub(super) fn len(&self) -> u64 {
-        match &self.body {
-            Body::Writable(file) => file.len(),
-            Body::Sealed { len, .. } => *len,
+        match &self.file {
+            SegmentFile::Writable(file) => file.len(),
+            SegmentFile::ReadOnly { len, .. } => *len,
         }
     }
 
     pub(super) fn is_writable(&self) -> bool {
-        matches!(self.body, Body::Writable(_))
+        matches!(self.file, SegmentFile::Writable(_))
     }
 
-    /// The file to store into.
+    /// Returns the writable file.
     ///
     /// # Panics
-    /// If it was opened only to be read.
+    /// If the segment is read-only.
     pub(super) fn writable(&self) -> &Arc<dyn Segment> {
-        match &self.body {
-            Body::Writable(file) => file,
-            Body::Sealed { .. } => panic!("only writable segments are written"),
+        match &self.file {
+            SegmentFile::Writable(file) => file,
+            SegmentFile::ReadOnly { .. } => panic!("the segment is read-only"),
         }
     }
 
     pub(super) fn into_writable(self) -> Option<Arc<dyn Segment>> {
-        match self.body {
-            Body::Writable(file) => Some(file),
-            Body::Sealed { .. } => None,
+        match self.file {
+            SegmentFile::Writable(file) => Some(file),
+            SegmentFile::ReadOnly { .. } => None,
         }
     }
 
-    /// Reads the block that the next record goes into: its append must not wait for that.
-    pub(super) fn go_on_at(&self, offset: u64) -> Result<()> {
+    /// Prepares the file for appending at `offset`, so that the next append does not wait for a
+    /// disk read.
+    pub(super) fn prepare_append_at(&self, offset: u64) -> Result<()> {
         self.writable().write_at(offset, &[]).map_err(|e| Error::io("read", self.current_path(), e))
     }
 
     pub(super) fn read(&self, offset: u64, buf: &mut [u8]) -> Result<()> {
-        match &self.body {
-            Body::Writable(file) => file.read(offset, buf),
-            Body::Sealed { file, .. } => file.read_exact_at(buf, offset),
+        match &self.file {
+            SegmentFile::Writable(file) => file.read(offset, buf),
+            SegmentFile::ReadOnly { file, .. } => file.read_exact_at(buf, offset),
         }
         .map_err(|e| Error::io("read", self.current_path(), e))
     }
@@ -213,15 +218,15 @@ impl LogSegment {
         self.published.store(true, Ordering::Release);
     }
 
-    /// The name it has now.
+    /// Returns the segment's current path.
     pub(super) fn current_path(&self) -> &Path {
-        match &self.unpublished {
+        match &self.temp_path {
             Some(path) if !self.is_published() => path,
             _ => &self.path,
         }
     }
 
-    /// Whether a record of this many bytes fits behind `end`, with room for a mark after it.
+    /// Returns whether a record of `record_bytes` and a following mark fit at offset `end`.
     pub(super) fn fits(len: u64, end: u64, record_bytes: usize) -> bool {
         end + (record_bytes + record::MARK_BYTES) as u64 <= len
     }
@@ -231,41 +236,48 @@ impl LogSegment {
 mod tests {
     use super::*;
 
-    const HEADER: Header =
-        Header { identity: 7 << 100, number: 12, epoch: 99, first: LogIndex(1000), previous_crc: 5, length: 1 << 33, recycled: true };
+    const HEADER: SegmentHeader = SegmentHeader {
+        identity: 7 << 100,
+        number: 12,
+        epoch: 99,
+        first: LogIndex(1000),
+        previous_crc: 5,
+        length: 1 << 33,
+        recycled: true,
+    };
 
     fn bytes() -> [u8; HEADER_BYTES as usize] {
         HEADER.encode().try_into().unwrap()
     }
 
     #[test]
-    fn a_header_reads_back_and_every_damaged_byte_is_noticed() {
-        assert_eq!(Header::decode(&bytes(), Path::new("x")).unwrap(), HEADER);
+    fn header_round_trips_and_detects_every_corrupt_byte() {
+        assert_eq!(SegmentHeader::decode(&bytes(), Path::new("x")).unwrap(), HEADER);
         for byte in 0..bytes().len() {
             let mut bad = bytes();
             bad[byte] ^= 4;
-            assert!(matches!(Header::decode(&bad, Path::new("x")), Err(Error::Corrupt { .. })), "byte {byte}");
+            assert!(matches!(SegmentHeader::decode(&bad, Path::new("x")), Err(Error::Corrupt { .. })), "byte {byte}");
         }
     }
 
     #[test]
-    fn a_newer_format_is_refused_naming_both() {
+    fn newer_format_is_rejected_with_both_versions() {
         let mut newer = bytes();
         newer[8..12].copy_from_slice(&(FORMAT + 1).to_le_bytes());
-        let crc = crc32c::crc32c(&newer[..CRC_AT]);
-        newer[CRC_AT..].copy_from_slice(&crc.to_le_bytes());
-        match Header::decode(&newer, Path::new("x")) {
-            Err(Error::NewerFormat { found, known, .. }) => assert_eq!((found, known), (FORMAT + 1, FORMAT)),
+        let crc = crc32c::crc32c(&newer[..CRC_OFFSET]);
+        newer[CRC_OFFSET..].copy_from_slice(&crc.to_le_bytes());
+        match SegmentHeader::decode(&newer, Path::new("x")) {
+            Err(Error::NewerFormat { found, supported: known, .. }) => assert_eq!((found, known), (FORMAT + 1, FORMAT)),
             other => panic!("{other:?}"),
         }
     }
 
     #[test]
-    fn names_of_segments_hold_their_number() {
+    fn segment_number_is_parsed_from_its_name() {
         let dir = Path::new("log");
-        assert_eq!(number_of(&path_of(dir, 42)), Some(42));
+        assert_eq!(parse_segment_number(&segment_path(dir, 42)), Some(42));
         for other in ["spare-3", "spare-3.new", "00000000000000000042.tmp", "42.wal", "hard_state"] {
-            assert_eq!(number_of(&dir.join(other)), None, "{other}");
+            assert_eq!(parse_segment_number(&dir.join(other)), None, "{other}");
         }
     }
 }

@@ -1,9 +1,9 @@
-//! Segments ready for use, so that an append does not wait for zeros to be written.
+//! The pool of free segments, which keeps appends from waiting for a file to be zero-filled.
 //!
-//! A new file is written twice, with zeros first. So a purged segment is renamed to `spare-<n>`, and becomes
-//! a segment again under a new random epoch once its last reader has let go. When there is no used one, the disk's chore
-//! thread writes a new one ahead of need. Of purged ones [`MAX_SPARES`] are kept, long ones rather than short ones; one,
-//! where the disk is short of room.
+//! A new file is written twice, first with zeros. Purged segments are therefore renamed to
+//! `spare-<n>` and reused with a new random epoch once their last reader is done. If none is
+//! available, the background thread preallocates one. The pool keeps up to [`MAX_POOLED_SEGMENTS`]
+//! purged segments, preferring large ones, or only one when disk space is low.
 
 use std::cmp::Reverse;
 use std::path::{Path, PathBuf};
@@ -13,258 +13,270 @@ use std::time::Duration;
 
 use rustix::io::Errno;
 
-use super::log::{Log, Tail};
+use super::log::{WalInner, WalTail};
 use super::record::MARK_BYTES;
 use super::segment::{HEADER_BYTES, LogSegment};
 use crate::disk::Segment;
 use crate::{Error, Result};
 
-/// Bounds the disk space that a log holds without using it: this many segments.
-pub(super) const MAX_SPARES: usize = 4;
+/// Maximum number of pooled segments, which limits a WAL's unused disk space.
+pub(super) const MAX_POOLED_SEGMENTS: usize = 4;
 
-/// An append keeps the log's end for less.
-const APPEND: Duration = Duration::from_millis(1);
+/// Time to wait for the `tail` lock. An append holds it for less than this.
+const TAIL_LOCK_TIMEOUT: Duration = Duration::from_millis(1);
 
-/// A file that may become the next segment.
+/// A file that can become the next segment.
 #[derive(Debug)]
-pub(super) struct Spare {
+pub(super) struct FreeSegment {
     pub(super) file: Arc<dyn Segment>,
     pub(super) path: PathBuf,
-    /// Whether it has bytes of an earlier life.
+    /// Whether it contains stale data from an earlier use.
     pub(super) recycled: bool,
 }
 
-/// The spares of one log.
+/// The free segments of one WAL.
 #[derive(Debug, Default)]
-pub(super) struct Spares {
-    ready: Vec<Spare>,
-    /// Files that were not written by this process, and that nobody reads: path and length.
-    pub(super) cold: Vec<(PathBuf, u64)>,
-    /// Renamed, perhaps still read.
-    read: Vec<(Arc<LogSegment>, PathBuf)>,
-    /// Purged from the table, oldest first, not yet renamed.
+pub(super) struct SegmentPool {
+    ready: Vec<FreeSegment>,
+    /// Path and length of files that are not open for writing and have no readers.
+    pub(super) unopened: Vec<(PathBuf, u64)>,
+    /// Renamed segments that may still have readers.
+    in_use: Vec<(Arc<LogSegment>, PathBuf)>,
+    /// Segments removed from the index but not yet renamed, oldest first.
     pub(super) purged: Vec<Arc<LogSegment>>,
-    /// The number in the next spare's name.
-    pub(super) next_name: u64,
+    /// The highest number used in the name of a pooled file.
+    pub(super) last_file_number: u64,
 }
 
-impl Spares {
-    /// Lets in those whose last reader has gone.
+impl SegmentPool {
+    /// Makes segments whose last reader is done available for reuse.
     fn refresh(&mut self) {
-        for (segment, path) in std::mem::take(&mut self.read) {
+        for (segment, path) in std::mem::take(&mut self.in_use) {
             match Arc::try_unwrap(segment) {
                 Ok(segment) => {
                     let len = segment.len();
                     match segment.into_writable() {
-                        Some(file) => self.ready.push(Spare { file, path, recycled: true }),
-                        None => self.cold.push((path, len)),
+                        Some(file) => self.ready.push(FreeSegment { file, path, recycled: true }),
+                        None => self.unopened.push((path, len)),
                     }
                 }
-                Err(segment) => self.read.push((segment, path)),
+                Err(segment) => self.in_use.push((segment, path)),
             }
         }
     }
 
-    /// The largest that has at least `need` bytes.
-    fn take(&mut self, need: u64) -> Option<Spare> {
+    /// Takes the largest ready segment of at least `min_bytes`.
+    fn take(&mut self, min_bytes: u64) -> Option<FreeSegment> {
         self.refresh();
-        let best = (0..self.ready.len()).filter(|&i| self.ready[i].file.len() >= need).max_by_key(|&i| self.ready[i].file.len())?;
+        let best = (0..self.ready.len()).filter(|&i| self.ready[i].file.len() >= min_bytes).max_by_key(|&i| self.ready[i].file.len())?;
         Some(self.ready.swap_remove(best))
     }
 
-    fn has(&mut self, need: u64) -> bool {
+    fn has(&mut self, min_bytes: u64) -> bool {
         self.refresh();
-        self.ready.iter().any(|spare| spare.file.len() >= need)
+        self.ready.iter().any(|free_segment| free_segment.file.len() >= min_bytes)
     }
 
     fn count(&self) -> usize {
-        self.ready.len() + self.cold.len() + self.read.len()
+        self.ready.len() + self.unopened.len() + self.in_use.len()
     }
 
-    /// Takes one that no process has open and that has at least `need` bytes: the largest.
-    fn take_cold(&mut self, need: u64) -> Option<(PathBuf, u64)> {
-        let best = (0..self.cold.len()).filter(|&i| self.cold[i].1 >= need).max_by_key(|&i| self.cold[i].1)?;
-        Some(self.cold.swap_remove(best))
+    /// Takes the largest unopened file of at least `min_bytes`.
+    fn take_unopened(&mut self, min_bytes: u64) -> Option<(PathBuf, u64)> {
+        let best = (0..self.unopened.len()).filter(|&i| self.unopened[i].1 >= min_bytes).max_by_key(|&i| self.unopened[i].1)?;
+        Some(self.unopened.swap_remove(best))
     }
 
-    /// Takes one that is shorter than `len`. Not the longest that is ready: somebody may count on it.
-    fn displaced_by(&mut self, len: u64) -> Option<PathBuf> {
+    /// Takes a file shorter than `len` for deletion. Never takes the largest ready one, which may
+    /// back a reservation.
+    fn take_shorter_than(&mut self, len: u64) -> Option<PathBuf> {
         self.refresh();
-        if let Some(i) = (0..self.cold.len()).min_by_key(|&i| self.cold[i].1).filter(|&i| self.cold[i].1 < len) {
-            return Some(self.cold.swap_remove(i).0);
+        if let Some(i) = (0..self.unopened.len()).min_by_key(|&i| self.unopened[i].1).filter(|&i| self.unopened[i].1 < len) {
+            return Some(self.unopened.swap_remove(i).0);
         }
         let shortest = (0..self.ready.len()).min_by_key(|&i| self.ready[i].file.len())?;
         (self.ready.len() > 1 && self.ready[shortest].file.len() < len).then(|| self.ready.swap_remove(shortest).path)
     }
 
-    /// Takes all that nobody reads but the longest that is ready, on which somebody may count, or else the longest of the others.
-    fn all_but_one(&mut self) -> Vec<PathBuf> {
+    /// Takes all files without readers for deletion, except one: the largest ready one, which may
+    /// back a reservation, or else the largest unopened one.
+    fn take_all_but_one(&mut self) -> Vec<PathBuf> {
         self.refresh();
-        self.ready.sort_by_key(|spare| Reverse(spare.file.len()));
-        self.cold.sort_by_key(|(_, len)| Reverse(*len));
-        let (ready, cold) = if self.ready.is_empty() { (0, self.cold.len().min(1)) } else { (1, 0) };
-        self.ready.drain(ready..).map(|spare| spare.path).chain(self.cold.drain(cold..).map(|(path, _)| path)).collect()
+        self.ready.sort_by_key(|free_segment| Reverse(free_segment.file.len()));
+        self.unopened.sort_by_key(|(_, len)| Reverse(*len));
+        let (ready, unopened) = if self.ready.is_empty() { (0, self.unopened.len().min(1)) } else { (1, 0) };
+        self.ready
+            .drain(ready..)
+            .map(|free_segment| free_segment.path)
+            .chain(self.unopened.drain(unopened..).map(|(path, _)| path))
+            .collect()
     }
 
-    fn name(&mut self, dir: &Path) -> PathBuf {
-        self.next_name += 1;
-        dir.join(format!("spare-{}", self.next_name))
+    fn next_path(&mut self, dir: &Path) -> PathBuf {
+        self.last_file_number += 1;
+        dir.join(format!("spare-{}", self.last_file_number))
     }
 }
 
-/// The number in a spare's name, if it is one.
-pub(super) fn number_of(path: &Path) -> Option<u64> {
+/// Parses the number from a pooled file's path. Returns `None` for other files.
+pub(super) fn parse_pool_file_number(path: &Path) -> Option<u64> {
     path.file_name()?.to_str()?.strip_prefix("spare-")?.parse().ok()
 }
 
-impl Log {
-    /// A file for the next segment, from the spares or made now.
-    pub(super) fn take_spare(&self, need: u64) -> Result<Spare> {
-        if let Some(spare) = self.spares.lock().take(need) {
-            if spare.recycled {
+impl WalInner {
+    /// Returns a file for the next segment, from the pool or newly created.
+    pub(super) fn take_free_segment(&self, min_bytes: u64) -> Result<FreeSegment> {
+        if let Some(free_segment) = self.pool.lock().take(min_bytes) {
+            if free_segment.recycled {
                 self.metrics().segments_recycled.inc();
             }
-            return Ok(spare);
+            return Ok(free_segment);
         }
-        // The small size: zeros are written while a caller waits.
-        self.open_or_make_spare(need.max(self.first_segment_bytes))
+        // Use the smallest size, because the caller waits while it is zero-filled.
+        self.open_or_create_free_segment(min_bytes.max(self.first_segment_bytes))
     }
 
-    /// Puts back what an append did not use.
-    pub(super) fn give_back(&self, spares: Vec<Spare>) {
-        self.spares.lock().ready.extend(spares);
+    /// Returns segments that an append did not use to the pool.
+    pub(super) fn return_to_pool(&self, segments: Vec<FreeSegment>) {
+        self.pool.lock().ready.extend(segments);
     }
 
-    /// Makes sure that a segment of at least `len` is at hand; called by the chore thread.
-    pub(super) fn prepare(&self, len: u64) {
-        let _preparing = self.preparing.lock();
-        if self.check().is_err() || self.spares.lock().has(len) {
+    /// Ensures that a segment of at least `len` bytes is ready. Runs on the background thread.
+    pub(super) fn preallocate(&self, len: u64) {
+        let _prepare_guard = self.prepare_lock.lock();
+        if self.ensure_running().is_err() || self.pool.lock().has(len) {
             return;
         }
-        match self.open_or_make_spare(len) {
-            Ok(spare) => self.spares.lock().ready.push(spare),
-            // Not fatal: the append that needs it tries again and tells its caller.
-            Err(e) => tracing::warn!(log = %self.dir.display(), error = %e, "could not prepare a spare segment"),
+        match self.open_or_create_free_segment(len) {
+            Ok(free_segment) => self.pool.lock().ready.push(free_segment),
+            // Not fatal: the append that needs the segment retries and reports the error.
+            Err(e) => tracing::warn!(log = %self.dir.display(), error = %e, "could not preallocate WAL segment"),
         }
     }
 
-    /// Whether records of `bytes` in all, their heads included, find room without the file system being asked.
-    fn has_room(&self, bytes: u64) -> bool {
-        self.is_room_in(&self.tail.lock(), bytes)
+    /// Returns whether records totalling `bytes`, including headers, fit without allocating disk
+    /// space.
+    fn has_space(&self, bytes: u64) -> bool {
+        self.has_space_locked(&self.tail.lock(), bytes)
     }
 
-    /// The same for who must not wait: `false` too where the log is being cut, which takes several syncs.
-    pub(super) fn has_room_now(&self, bytes: u64) -> bool {
-        self.tail.try_lock_for(APPEND).is_some_and(|tail| self.is_room_in(&tail, bytes))
+    /// Like `has_space`, but does not block. Returns `false` during a truncation, which takes
+    /// several syncs.
+    pub(super) fn has_space_nonblocking(&self, bytes: u64) -> bool {
+        self.tail.try_lock_for(TAIL_LOCK_TIMEOUT).is_some_and(|tail| self.has_space_locked(&tail, bytes))
     }
 
-    fn is_room_in(&self, tail: &Tail, bytes: u64) -> bool {
-        let need = room_for(bytes);
-        self.wanted.store(need, Ordering::Relaxed);
-        // What does not fit the active segment goes to a spare that could take it all.
-        tail.free_bytes() >= need || self.spares.lock().has(need)
+    fn has_space_locked(&self, tail: &WalTail, bytes: u64) -> bool {
+        let min_bytes = min_segment_bytes(bytes);
+        self.requested_bytes.store(min_bytes, Ordering::Relaxed);
+        // Records that do not fit in the active segment go to a pooled segment large enough for all
+        // of them.
+        tail.free_bytes() >= min_bytes || self.pool.lock().has(min_bytes)
     }
 
-    /// Makes sure that they do.
+    /// Ensures that records totalling `bytes` fit without allocating disk space.
     pub(super) fn reserve(&self, bytes: u64) -> Result<()> {
-        if self.has_room(bytes) {
+        if self.has_space(bytes) {
             return Ok(());
         }
-        let _preparing = self.preparing.lock();
-        self.check()?;
-        if self.has_room(bytes) {
+        let _prepare_guard = self.prepare_lock.lock();
+        self.ensure_running()?;
+        if self.has_space(bytes) {
             return Ok(());
         }
-        // Rare: the chore thread has been asked for a longer one (`ask_ahead`).
-        let spare = self.open_or_make_spare(room_for(bytes).max(self.first_segment_bytes))?;
-        self.spares.lock().ready.push(spare);
+        // Rare, because `request_preallocation` has normally triggered creation of a larger
+        // segment.
+        let free_segment = self.open_or_create_free_segment(min_segment_bytes(bytes).max(self.first_segment_bytes))?;
+        self.pool.lock().ready.push(free_segment);
         Ok(())
     }
 
-    /// One that an earlier process has left, if it is long enough, or a new one.
-    fn open_or_make_spare(&self, len: u64) -> Result<Spare> {
-        let cold = self.spares.lock().take_cold(len);
-        let Some((path, len)) = cold else { return self.make_spare(len) };
-        match self.disk.segment(&path, len) {
-            Ok(file) => Ok(Spare { file, path, recycled: true }),
-            // The process has too many files open; the next time it may have fewer.
+    /// Opens a large enough pooled file left by an earlier process, or creates a new one.
+    fn open_or_create_free_segment(&self, len: u64) -> Result<FreeSegment> {
+        let unopened = self.pool.lock().take_unopened(len);
+        let Some((path, len)) = unopened else { return self.create_free_segment(len) };
+        match self.fs.open_segment(&path, len) {
+            Ok(file) => Ok(FreeSegment { file, path, recycled: true }),
+            // File descriptor exhaustion is transient, so keep the file.
             Err(e) if [Errno::MFILE, Errno::NFILE].iter().any(|full| e.raw_os_error() == Some(full.raw_os_error())) => {
-                self.spares.lock().cold.push((path.clone(), len));
+                self.pool.lock().unopened.push((path.clone(), len));
                 Err(Error::io("open", path, e))
             }
             Err(error) => {
-                tracing::warn!(path = %path.display(), %error, "a spare segment cannot be used; a new one is made");
-                // If it stays, the next start finds it.
-                let _ = self.disk.remove(&path);
-                self.make_spare(len)
+                tracing::warn!(path = %path.display(), %error, "pooled WAL segment is unusable; creating a new one");
+                // If the removal fails, the next start finds the file.
+                let _ = self.fs.remove(&path);
+                self.create_free_segment(len)
             }
         }
     }
 
-    fn make_spare(&self, len: u64) -> Result<Spare> {
-        let path = self.spares.lock().name(&self.dir);
-        let new = path.with_extension("new");
-        // Under another name until it is whole: what a crash leaves of it is removed by the next open.
-        let file = self.disk.segment(&new, len).map_err(|e| Error::io("create", &new, e))?;
-        self.disk.rename(&new, &path).map_err(|e| Error::io("rename", &new, e))?;
+    fn create_free_segment(&self, len: u64) -> Result<FreeSegment> {
+        let path = self.pool.lock().next_path(&self.dir);
+        let temp_path = path.with_extension("new");
+        // Use a temporary name until the file is complete. The next open removes a partial file
+        // left by a crash.
+        let file = self.fs.open_segment(&temp_path, len).map_err(|e| Error::io("create", &temp_path, e))?;
+        self.fs.rename(&temp_path, &path).map_err(|e| Error::io("rename", &temp_path, e))?;
         self.metrics().segments_created.inc();
-        Ok(Spare { file, path, recycled: false })
+        Ok(FreeSegment { file, path, recycled: false })
     }
 
-    /// Renames what `purge` took from the table; called by the chore thread.
-    pub(super) fn tidy(&self) {
-        let _tidying = self.tidying.lock();
-        while self.check().is_ok() {
-            let Some(oldest) = self.spares.lock().purged.first().cloned() else { return };
+    /// Retires the segments that `purge` removed from the index. Runs on the background thread.
+    pub(super) fn recycle_purged(&self) {
+        let _recycle_guard = self.recycle_lock.lock();
+        while self.ensure_running().is_ok() {
+            let Some(oldest) = self.pool.lock().purged.first().cloned() else { return };
             if self.retire(oldest.clone()).is_err() {
                 return;
             }
-            self.spares.lock().purged.retain(|s| !Arc::ptr_eq(s, &oldest));
+            self.pool.lock().purged.retain(|s| !Arc::ptr_eq(s, &oldest));
         }
     }
 
-    /// Takes a segment's name away, durably, and keeps the file as a spare if there are not too many, or a shorter one can go. The
-    /// next segment may be retired only after that: a gap in the numbers would look like a lost file.
+    /// Durably moves a segment to the pool, or deletes it if the pool is full and has no shorter
+    /// file to evict. This must finish before the next segment is retired, because a gap in the
+    /// numbering would look like a lost file.
     pub(super) fn retire(&self, segment: Arc<LogSegment>) -> Result<()> {
-        let (spare, displaced) = {
-            let mut spares = self.spares.lock();
-            let is_full = spares.count() >= MAX_SPARES;
-            let displaced = if is_full { spares.displaced_by(segment.len()) } else { None };
-            ((!is_full || displaced.is_some()).then(|| spares.name(&self.dir)), displaced)
+        let (pool_path, evicted) = {
+            let mut pool = self.pool.lock();
+            let is_full = pool.count() >= MAX_POOLED_SEGMENTS;
+            let evicted = if is_full { pool.take_shorter_than(segment.len()) } else { None };
+            ((!is_full || evicted.is_some()).then(|| pool.next_path(&self.dir)), evicted)
         };
         let path = &segment.path;
-        match &spare {
-            Some(spare) => self.disk.rename(path, spare).map_err(|e| self.stop(Error::io("rename", path, e)))?,
-            None => self.disk.remove(path).map_err(|e| self.stop(Error::io("remove", path, e)))?,
+        match &pool_path {
+            Some(pool_path) => self.fs.rename(path, pool_path).map_err(|e| self.stop(Error::io("rename", path, e)))?,
+            None => self.fs.remove(path).map_err(|e| self.stop(Error::io("remove", path, e)))?,
         }
-        if let Some(shorter) = displaced {
-            self.remove_spare(&shorter);
+        if let Some(shorter) = evicted {
+            self.remove_pool_file(&shorter);
         }
-        self.folder.sync().map_err(|e| self.stop(Error::SyncFailed { path: self.dir.clone(), source: e }))?;
-        if let Some(spare) = spare {
-            self.spares.lock().read.push((segment, spare));
+        self.dir_handle.sync().map_err(|e| self.stop(Error::SyncFailed { path: self.dir.clone(), source: e }))?;
+        if let Some(pool_path) = pool_path {
+            self.pool.lock().in_use.push((segment, pool_path));
         }
         Ok(())
     }
 
-    /// Gives the room of all spares but one back to the file system.
-    pub(super) fn give_up_spares(&self) {
-        let _tidying = self.tidying.lock();
-        if self.check().is_ok() {
-            let given_up = self.spares.lock().all_but_one();
-            given_up.iter().for_each(|path| self.remove_spare(path));
+    /// Deletes all pooled segments but one to free disk space.
+    pub(super) fn shrink_pool(&self) {
+        let _recycle_guard = self.recycle_lock.lock();
+        if self.ensure_running().is_ok() {
+            let evicted = self.pool.lock().take_all_but_one();
+            evicted.iter().for_each(|path| self.remove_pool_file(path));
         }
     }
 
-    fn remove_spare(&self, path: &Path) {
-        if let Err(error) = self.disk.remove(path) {
-            tracing::warn!(path = %path.display(), %error, "could not remove a spare segment; the next start tries again");
+    fn remove_pool_file(&self, path: &Path) {
+        if let Err(error) = self.fs.remove(path) {
+            tracing::warn!(path = %path.display(), %error, "could not remove pooled WAL segment; will retry at next start");
         }
     }
 }
 
-/// Bytes that a segment needs at least to take records of `bytes` in all.
-fn room_for(bytes: u64) -> u64 {
+/// Returns the minimum segment size for records totalling `bytes`.
+fn min_segment_bytes(bytes: u64) -> u64 {
     HEADER_BYTES + bytes + MARK_BYTES as u64
 }
 
@@ -272,23 +284,23 @@ fn room_for(bytes: u64) -> u64 {
 mod tests {
     use model::{LogIndex, Term};
 
-    use crate::disk::{Disk, FaultyDisk};
+    use crate::disk::{FaultInjectionFileSystem, FileSystem};
     use crate::wal::{NewRecord, Syncer, Wal, WalOptions};
 
     use super::*;
 
-    const SEGMENT: u64 = 8 * 1024;
+    const SEGMENT_BYTES: u64 = 8 * 1024;
 
-    fn open(disk: &FaultyDisk) -> Wal {
-        open_with(disk, SEGMENT)
+    fn open(fs: &FaultInjectionFileSystem) -> Wal {
+        open_with(fs, SEGMENT_BYTES)
     }
 
-    fn open_with(disk: &FaultyDisk, max_segment_bytes: u64) -> Wal {
+    fn open_with(fs: &FaultInjectionFileSystem, max_segment_bytes: u64) -> Wal {
         let options = WalOptions {
-            disk: Arc::new(disk.clone()),
+            fs: Arc::new(fs.clone()),
             syncer: Syncer::inline(),
             dir: PathBuf::from("log"),
-            first_segment_bytes: SEGMENT,
+            first_segment_bytes: SEGMENT_BYTES,
             max_segment_bytes,
         };
         Wal::open(options).unwrap().0
@@ -302,11 +314,11 @@ mod tests {
     }
 
     #[test]
-    fn a_segment_of_an_earlier_process_is_not_written_while_somebody_reads_it() {
-        let disk = FaultyDisk::new(1);
-        append(&mut open(&disk), 0..20, 1);
-        let mut wal = open(&disk);
-        let run = wal.log.index.read().run(LogIndex(0), LogIndex(20), usize::MAX).unwrap();
+    fn recovered_segment_is_not_reused_while_being_read() {
+        let fs = FaultInjectionFileSystem::new(1);
+        append(&mut open(&fs), 0..20, 1);
+        let mut wal = open(&fs);
+        let run = wal.log.index.read().find_run(LogIndex(0), LogIndex(20), usize::MAX).unwrap();
         let read = || {
             let mut bytes = vec![0; (run.bytes.end - run.bytes.start) as usize];
             run.segment.read(run.bytes.start, &mut bytes).unwrap();
@@ -315,69 +327,70 @@ mod tests {
         let before = read();
         wal.purge(LogIndex(20)).unwrap();
         append(&mut wal, 20..60, 2);
-        assert!(read() == before, "it was used again");
+        assert!(read() == before, "the segment was reused while being read");
         drop(run);
         let recycled = wal.log.metrics().segments_recycled.get();
         append(&mut wal, 60..100, 3);
-        assert!(wal.log.metrics().segments_recycled.get() > recycled, "nobody reads it any more");
+        assert!(wal.log.metrics().segments_recycled.get() > recycled, "the segment must be reused once it has no readers");
     }
 
     #[test]
-    fn room_that_was_made_sure_of_stays_when_spares_are_given_up() {
-        let disk = FaultyDisk::new(1);
-        let spares = || disk.list(Path::new("log")).unwrap().iter().filter(|path| number_of(path).is_some()).count();
+    fn reserved_space_survives_shrinking_the_pool() {
+        let fs = FaultInjectionFileSystem::new(1);
+        let pooled_count = || fs.list(Path::new("log")).unwrap().iter().filter(|path| parse_pool_file_number(path).is_some()).count();
         for reopens in [false, true] {
-            let mut wal = open(&disk);
+            let mut wal = open(&fs);
             let first = u64::from(reopens) * 1_000;
             wal.purge(LogIndex(first)).unwrap();
             append(&mut wal, first..first + 60, 1);
             wal.purge(LogIndex(first + 60)).unwrap();
             if reopens {
                 drop(wal);
-                wal = open(&disk);
+                wal = open(&fs);
             }
-            assert_eq!(spares(), MAX_SPARES);
-            wal.room().give_up_spares();
-            assert_eq!(spares(), 1);
-            disk.set_capacity(0);
-            wal.room().reserve(3_500).unwrap();
+            assert_eq!(pooled_count(), MAX_POOLED_SEGMENTS);
+            wal.space().shrink_pool();
+            assert_eq!(pooled_count(), 1);
+            fs.set_capacity(0);
+            wal.space().reserve(3_500).unwrap();
             append(&mut wal, first + 60..first + 63, 2);
-            disk.set_capacity(u64::MAX);
+            fs.set_capacity(u64::MAX);
         }
     }
 
     #[test]
-    fn of_segments_that_are_purged_together_the_longest_are_kept() {
-        let disk = FaultyDisk::new(1);
-        let mut wal = open_with(&disk, 16 * SEGMENT);
+    fn pool_keeps_the_largest_purged_segments() {
+        let fs = FaultInjectionFileSystem::new(1);
+        let mut wal = open_with(&fs, 16 * SEGMENT_BYTES);
         append(&mut wal, 0..700, 1);
         wal.purge(LogIndex(700)).unwrap();
-        let spares = disk.list(Path::new("log")).unwrap().into_iter().filter(|path| number_of(path).is_some());
-        let lengths: Vec<u64> = spares.map(|path| disk.open(&path).unwrap().len().unwrap()).collect();
-        assert_eq!(lengths, [16 * SEGMENT; MAX_SPARES]);
+        let pooled_paths = fs.list(Path::new("log")).unwrap().into_iter().filter(|path| parse_pool_file_number(path).is_some());
+        let lengths: Vec<u64> = pooled_paths.map(|path| fs.open(&path).unwrap().len().unwrap()).collect();
+        assert_eq!(lengths, [16 * SEGMENT_BYTES; MAX_POOLED_SEGMENTS]);
     }
 
     #[test]
-    fn a_busy_log_grows_to_long_segments_and_then_needs_no_new_files() {
-        let disk = FaultyDisk::new(1);
-        let mut wal = open_with(&disk, 8 * SEGMENT);
+    fn busy_wal_grows_to_max_segment_size_then_only_recycles() {
+        let fs = FaultInjectionFileSystem::new(1);
+        let mut wal = open_with(&fs, 8 * SEGMENT_BYTES);
         let created = |wal: &Wal| wal.log.metrics().segments_created.get();
-        let mut created_by_then = 0;
+        let mut created_after_warmup = 0;
         for round in 0..40 {
             for index in round * 20..(round + 1) * 20 {
-                // Whoever cannot say no later asks for most of a short segment each time.
-                wal.room().reserve(SEGMENT * 3 / 4).unwrap();
+                // Reserve most of a small segment before each append, as a caller that cannot fail
+                // later does.
+                wal.space().reserve(SEGMENT_BYTES * 3 / 4).unwrap();
                 append(&mut wal, index..index + 1, 1);
             }
             wal.purge(LogIndex((round * 20).saturating_sub(100))).unwrap();
             if round == 20 {
-                created_by_then = created(&wal);
+                created_after_warmup = created(&wal);
             }
         }
-        assert_eq!(wal.log.tail.lock().active.as_ref().unwrap().len(), 8 * SEGMENT);
-        assert_eq!(created(&wal), created_by_then);
+        assert_eq!(wal.log.tail.lock().active.as_ref().unwrap().len(), 8 * SEGMENT_BYTES);
+        assert_eq!(created(&wal), created_after_warmup);
         drop(wal);
-        let files = disk.list(Path::new("log")).unwrap().into_iter().filter(|path| number_of(path).is_some()).count();
-        assert!(files <= MAX_SPARES, "{files}");
+        let files = fs.list(Path::new("log")).unwrap().into_iter().filter(|path| parse_pool_file_number(path).is_some()).count();
+        assert!(files <= MAX_POOLED_SEGMENTS, "{files}");
     }
 }

@@ -1,59 +1,61 @@
-//! Checksums of any stretches of a segment, each told by a look at its two ends.
+//! Computes the checksum of any byte range of a segment from prefix checksums.
 //!
-//! What lies behind the last record may look like millions of long records that reach over each other. To hash each would
-//! take hours; instead everything is hashed once, the sum so far is noted at every step, and the sum of a stretch follows
-//! from the sums up to its ends, because a CRC is linear.
+//! The data after the last record can look like millions of long, overlapping records, and hashing
+//! each would take hours. Instead, everything is hashed once and the running CRC is stored at fixed
+//! intervals. Because a CRC is linear, the checksum of a range follows from the prefix checksums at
+//! its two ends.
 
 use std::io;
 use std::ops::Range;
 
 use super::segment::ReadFn;
 
-/// Bytes from one note to the next.
-const STEP: usize = 512;
-/// Bytes that are read at a time while everything is hashed.
-const PIECE_BYTES: usize = 256 * STEP;
+/// Bytes between two stored prefix checksums.
+const STRIDE_BYTES: usize = 512;
+/// Bytes per read during the initial pass.
+const CHUNK_BYTES: usize = 256 * STRIDE_BYTES;
 
-/// The sums of a part of a segment.
-pub(super) struct Sums {
+/// The prefix checksums of a region of a segment.
+pub(super) struct PrefixCrcs {
     start: u64,
-    /// Of everything from `start` to each step, the first of nothing.
-    upto: Vec<u32>,
+    /// The CRC from `start` to each multiple of `STRIDE_BYTES`, starting with the empty prefix.
+    prefixes: Vec<u32>,
 }
 
-impl Sums {
-    /// Reads this part of a segment, all of it.
-    pub(super) fn of(part: Range<u64>, read: ReadFn<'_>) -> io::Result<Sums> {
-        let mut upto = vec![0];
-        let mut sum = 0;
-        let mut piece = vec![0; PIECE_BYTES];
-        let mut at = part.start;
-        while at < part.end {
-            let bytes = &mut piece[..(part.end - at).min(PIECE_BYTES as u64) as usize];
-            read(at, bytes)?;
-            for step in bytes.chunks(STEP) {
-                sum = crc32c::crc32c_append(sum, step);
-                upto.push(sum);
+impl PrefixCrcs {
+    /// Reads the entire region and computes its prefix checksums.
+    pub(super) fn compute(region: Range<u64>, read: ReadFn<'_>) -> io::Result<PrefixCrcs> {
+        let mut prefixes = vec![0];
+        let mut crc = 0;
+        let mut chunk = vec![0; CHUNK_BYTES];
+        let mut offset = region.start;
+        while offset < region.end {
+            let bytes = &mut chunk[..(region.end - offset).min(CHUNK_BYTES as u64) as usize];
+            read(offset, bytes)?;
+            for step in bytes.chunks(STRIDE_BYTES) {
+                crc = crc32c::crc32c_append(crc, step);
+                prefixes.push(crc);
             }
-            at += bytes.len() as u64;
+            offset += bytes.len() as u64;
         }
-        Ok(Sums { start: part.start, upto })
+        Ok(PrefixCrcs { start: region.start, prefixes })
     }
 
-    /// The checksum that begins with `seed` of a stretch of the part.
-    pub(super) fn crc(&self, stretch: Range<u64>, seed: u32, read: ReadFn<'_>) -> io::Result<u32> {
-        debug_assert!(!stretch.is_empty(), "a record has bytes");
-        let (from, to) = (self.up_to(stretch.start, read)?, self.up_to(stretch.end, read)?);
-        // Of both sums the part before the stretch cancels out, and the seed takes its place.
-        Ok(crc32c::crc32c_combine(seed ^ from, to, (stretch.end - stretch.start) as usize))
+    /// Returns the checksum of `range`, which must be inside the region, with the initial value
+    /// `seed`.
+    pub(super) fn crc(&self, range: Range<u64>, seed: u32, read: ReadFn<'_>) -> io::Result<u32> {
+        debug_assert!(!range.is_empty(), "a record is never empty");
+        let (from, to) = (self.prefix_crc(range.start, read)?, self.prefix_crc(range.end, read)?);
+        // The common prefix of both checksums cancels out, and the seed replaces it.
+        Ok(crc32c::crc32c_combine(seed ^ from, to, (range.end - range.start) as usize))
     }
 
-    fn up_to(&self, at: u64, read: ReadFn<'_>) -> io::Result<u32> {
-        let step = (at - self.start) as usize / STEP;
-        let mut rest = [0; STEP];
-        let rest = &mut rest[..(at - self.start) as usize % STEP];
-        read(at - rest.len() as u64, rest)?;
-        Ok(crc32c::crc32c_append(self.upto[step], rest))
+    fn prefix_crc(&self, offset: u64, read: ReadFn<'_>) -> io::Result<u32> {
+        let step = (offset - self.start) as usize / STRIDE_BYTES;
+        let mut rest = [0; STRIDE_BYTES];
+        let rest = &mut rest[..(offset - self.start) as usize % STRIDE_BYTES];
+        read(offset - rest.len() as u64, rest)?;
+        Ok(crc32c::crc32c_append(self.prefixes[step], rest))
     }
 }
 
@@ -65,7 +67,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_sum_of_a_stretch_is_what_hashing_it_gives(
+        fn range_crc_equals_direct_crc(
             bytes in prop::collection::vec(any::<u8>(), 1..5_000),
             ends: [prop::sample::Index; 3],
             seed: u32,
@@ -74,12 +76,12 @@ mod tests {
             ends.sort_unstable();
             let [start, from, to] = ends;
             prop_assume!(from < to);
-            let read = |at: u64, buf: &mut [u8]| {
-                buf.copy_from_slice(&bytes[at as usize..at as usize + buf.len()]);
+            let read = |offset: u64, buf: &mut [u8]| {
+                buf.copy_from_slice(&bytes[offset as usize..offset as usize + buf.len()]);
                 Ok(())
             };
-            let sums = Sums::of(start as u64..bytes.len() as u64, &read).unwrap();
-            prop_assert_eq!(sums.crc(from as u64..to as u64, seed, &read).unwrap(), crc32c::crc32c_append(seed, &bytes[from..to]));
+            let prefix_crcs = PrefixCrcs::compute(start as u64..bytes.len() as u64, &read).unwrap();
+            prop_assert_eq!(prefix_crcs.crc(from as u64..to as u64, seed, &read).unwrap(), crc32c::crc32c_append(seed, &bytes[from..to]));
         }
     }
 }

@@ -1,14 +1,17 @@
-//! A few threads per disk that sync for all logs on it, and one that prepares and recycles segments.
+//! Per-disk WAL threads: a few that sync all WALs on the disk, and one that preallocates and
+//! recycles segments.
 //!
-//! Each log belongs to one syncing thread. It takes all requests that wait, syncs each of its logs once up to its newest
-//! record, and runs the callbacks of that log. While it syncs, the next requests gather: that is the whole group commit,
-//! without a timer. Two threads let the logs of two shards be on their way to the disk at once; more would only wait for
-//! it. When a log has been quiet for [`QUIET`] after a sync, it gets a mark (see [`record`](super::record)).
+//! Each WAL is assigned to one sync thread. The thread takes all queued requests, syncs each WAL
+//! once up to its newest record, and runs that WAL's callbacks. New requests accumulate during the
+//! sync, which provides group commit without a timer. Two threads let two shards sync concurrently;
+//! more would only wait for the disk. A WAL that is idle for [`IDLE_MARK_DELAY`] after a sync gets
+//! a mark (see [`record`](super::record)).
 //!
-//! Both queues are bounded. A full request queue makes `sync_then` wait for the disk. Where the chore queue is full, no segment is
-//! prepared, and whoever needs one makes it; whoever purges tidies up himself. The request queue is a lock and two conditions and not a
-//! channel, whose receiver yields the processor some times before it sleeps: at two thousand syncs a second that was a
-//! sixteenth of all CPU time.
+//! Both queues are bounded. A full request queue blocks `sync_async`. If the job queue is full,
+//! preallocation is skipped and the appender creates the segment itself, while recycling runs on
+//! the thread that purges. The request queue uses a mutex and two condition variables, because a
+//! channel receiver yields several times before it sleeps, which cost a sixteenth of all CPU time
+//! at 2,000 syncs per second.
 
 use std::fmt;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -20,236 +23,239 @@ use crossbeam::channel::{Sender, TrySendError, bounded};
 use model::LogIndex;
 use parking_lot::{Condvar, Mutex};
 
-use super::Synced;
-use super::log::Log;
-use super::metrics::Metrics;
+use super::SyncReceipt;
+use super::log::WalInner;
+use super::metrics::WalMetrics;
 use crate::Error;
 
-/// What is called when a sync is over.
-pub type Done = Box<dyn FnOnce(std::result::Result<Synced, Arc<Error>>) + Send>;
+/// The callback invoked when a sync completes.
+pub type SyncCallback = Box<dyn FnOnce(std::result::Result<SyncReceipt, Arc<Error>>) + Send>;
 
-/// Syncs of one disk that are under way at once.
-const SYNCING_THREADS: usize = 2;
-/// Requests that may wait for a thread's sync.
-const REQUESTS: usize = 1024;
-/// Chores that may wait.
-const CHORES: usize = 64;
-/// After this time without a sync a log gets its mark.
-const QUIET: Duration = Duration::from_millis(100);
+/// Maximum number of concurrent syncs per disk.
+const SYNC_THREADS: usize = 2;
+/// Maximum number of queued requests per sync thread.
+const MAX_QUEUED_REQUESTS: usize = 1024;
+/// Maximum number of queued background jobs.
+const MAX_QUEUED_JOBS: usize = 64;
+/// Idle time after a sync before a mark is appended.
+const IDLE_MARK_DELAY: Duration = Duration::from_millis(100);
 
-/// The threads that sync for all logs on one disk. Clones share them; they end when the last is gone.
+/// The sync threads for all WALs on one disk. Clones share the threads, which exit when the last
+/// clone is dropped.
 #[derive(Clone, Debug)]
 pub struct Syncer {
-    metrics: Metrics,
-    threads: Option<Threads>,
+    metrics: WalMetrics,
+    threads: Option<SyncerThreads>,
 }
 
 #[derive(Clone, Debug)]
-struct Threads {
-    lanes: Arc<Lanes>,
-    chores: Sender<Chore>,
-    /// Logs so far: they take turns on the threads.
-    logs: Arc<AtomicUsize>,
+struct SyncerThreads {
+    queues: Arc<SyncQueues>,
+    jobs: Sender<SegmentJob>,
+    /// Number of WALs so far, for round-robin assignment to threads.
+    wal_count: Arc<AtomicUsize>,
 }
 
-/// The queues of the syncing threads, which end when this is gone.
+/// The queues of the sync threads. Dropping this stops the threads.
 #[derive(Debug)]
-struct Lanes([Arc<Lane>; SYNCING_THREADS]);
+struct SyncQueues([Arc<SyncQueue>; SYNC_THREADS]);
 
-impl Drop for Lanes {
+impl Drop for SyncQueues {
     fn drop(&mut self) {
-        self.0.iter().for_each(|lane| lane.close());
+        self.0.iter().for_each(|queue| queue.close());
     }
 }
 
-/// What waits for one syncing thread.
+/// The request queue of one sync thread.
 #[derive(Debug, Default)]
-struct Lane {
-    state: Mutex<Waiting>,
-    filled: Condvar,
-    emptied: Condvar,
+struct SyncQueue {
+    state: Mutex<QueueState>,
+    not_empty: Condvar,
+    not_full: Condvar,
 }
 
 #[derive(Debug, Default)]
-struct Waiting {
-    requests: Vec<Request>,
+struct QueueState {
+    requests: Vec<SyncRequest>,
     closed: bool,
 }
 
-impl Lane {
-    /// Waits while the queue is full; gives the request back if nobody will serve it.
-    fn put(&self, request: Request) -> std::result::Result<(), Request> {
+impl SyncQueue {
+    /// Enqueues a request, blocking while the queue is full. Returns the request if the queue is
+    /// closed.
+    fn push(&self, request: SyncRequest) -> std::result::Result<(), SyncRequest> {
         let mut state = self.state.lock();
-        while state.requests.len() >= REQUESTS && !state.closed {
-            self.emptied.wait(&mut state);
+        while state.requests.len() >= MAX_QUEUED_REQUESTS && !state.closed {
+            self.not_full.wait(&mut state);
         }
         if state.closed {
             return Err(request);
         }
         state.requests.push(request);
         drop(state);
-        self.filled.notify_one();
+        self.not_empty.notify_one();
         Ok(())
     }
 
-    /// Moves all that waits to `taken`; waits for it, but not beyond `until`. `false`: there will be nothing more.
-    fn take(&self, until: Option<Instant>, taken: &mut Vec<Request>) -> bool {
+    /// Moves all queued requests to `batch`, waiting for one until `deadline`. Returns `false` once
+    /// the queue is closed and drained.
+    fn drain_into(&self, deadline: Option<Instant>, batch: &mut Vec<SyncRequest>) -> bool {
         let mut state = self.state.lock();
         while state.requests.is_empty() && !state.closed {
-            match until {
-                None => self.filled.wait(&mut state),
-                Some(until) if self.filled.wait_until(&mut state, until).timed_out() => break,
+            match deadline {
+                None => self.not_empty.wait(&mut state),
+                Some(deadline) if self.not_empty.wait_until(&mut state, deadline).timed_out() => break,
                 Some(_) => {}
             }
         }
-        taken.append(&mut state.requests);
+        batch.append(&mut state.requests);
         let open = !state.closed;
         drop(state);
-        self.emptied.notify_all();
-        open || !taken.is_empty()
+        self.not_full.notify_all();
+        open || !batch.is_empty()
     }
 
     fn close(&self) {
         self.state.lock().closed = true;
-        self.filled.notify_all();
-        self.emptied.notify_all();
+        self.not_empty.notify_all();
+        self.not_full.notify_all();
     }
 }
 
-pub(super) struct Request {
-    pub(super) log: Arc<Log>,
+pub(super) struct SyncRequest {
+    pub(super) log: Arc<WalInner>,
     pub(super) upto: LogIndex,
-    pub(super) done: Done,
+    pub(super) done: SyncCallback,
 }
 
 #[derive(Debug)]
-pub(super) enum Chore {
-    /// Have a spare segment of this length.
-    Prepare(Arc<Log>, u64),
-    /// Rename what was purged.
-    Tidy(Arc<Log>),
+pub(super) enum SegmentJob {
+    /// Preallocates a segment of this length.
+    Preallocate(Arc<WalInner>, u64),
+    /// Recycles purged segments.
+    Recycle(Arc<WalInner>),
 }
 
 impl Syncer {
     /// Starts the threads.
     ///
     /// # Panics
-    /// If the system has no thread to give.
+    /// If a thread cannot be spawned.
     pub fn start() -> Syncer {
-        let metrics = Metrics::default();
-        let (chores, waiting_chores) = bounded(CHORES);
+        let metrics = WalMetrics::default();
+        let (jobs, job_receiver) = bounded(MAX_QUEUED_JOBS);
         let spawn = |name: &str, work: Box<dyn FnOnce() + Send>| {
-            thread::Builder::new().name(name.to_owned()).spawn(work).expect("the system gives a thread at start");
+            thread::Builder::new().name(name.to_owned()).spawn(work).expect("failed to spawn a WAL thread");
         };
-        let lanes = std::array::from_fn(|number| {
-            let lane = Arc::new(Lane::default());
-            let served = lane.clone();
-            spawn(&format!("wal-sync-{number}"), Box::new(move || sync_until_closed(&served)));
-            lane
+        let queues = std::array::from_fn(|number| {
+            let queue = Arc::new(SyncQueue::default());
+            let thread_queue = queue.clone();
+            spawn(&format!("wal-sync-{number}"), Box::new(move || sync_until_closed(&thread_queue)));
+            queue
         });
-        spawn("wal-chores", Box::new(move || waiting_chores.iter().for_each(Chore::run)));
-        Syncer { metrics, threads: Some(Threads { lanes: Arc::new(Lanes(lanes)), chores, logs: Arc::default() }) }
+        spawn("wal-background", Box::new(move || job_receiver.iter().for_each(SegmentJob::run)));
+        Syncer { metrics, threads: Some(SyncerThreads { queues: Arc::new(SyncQueues(queues)), jobs, wal_count: Arc::default() }) }
     }
 
-    /// Syncs on the caller's own thread before `sync_then` returns, writes no marks by itself: for tests that must run the
-    /// same way twice.
+    /// Creates a syncer for deterministic tests. It syncs on the calling thread before `sync_async`
+    /// returns, and writes no idle marks.
     pub fn inline() -> Syncer {
-        Syncer { metrics: Metrics::default(), threads: None }
+        Syncer { metrics: WalMetrics::default(), threads: None }
     }
 
-    /// What the logs of this syncer count.
-    pub fn metrics(&self) -> &Metrics {
+    /// Returns the metrics of this syncer's WALs.
+    pub fn metrics(&self) -> &WalMetrics {
         &self.metrics
     }
 
-    /// The thread of a new log.
-    pub(super) fn lane(&self) -> usize {
-        self.threads.as_ref().map_or(0, |threads| threads.logs.fetch_add(1, Ordering::Relaxed) % SYNCING_THREADS)
+    /// Assigns a new WAL to a sync queue.
+    pub(super) fn assign_queue(&self) -> usize {
+        self.threads.as_ref().map_or(0, |threads| threads.wal_count.fetch_add(1, Ordering::Relaxed) % SYNC_THREADS)
     }
 
-    pub(super) fn request(&self, request: Request) {
-        let refused = match &self.threads {
-            None => return serve(request.log.clone(), vec![request]),
-            Some(threads) => threads.lanes.0[request.log.lane].put(request),
+    pub(super) fn request(&self, request: SyncRequest) {
+        let result = match &self.threads {
+            None => return sync_and_notify(request.log.clone(), vec![request]),
+            Some(threads) => threads.queues.0[request.log.sync_queue].push(request),
         };
-        if let Err(request) = refused {
-            let why = "its syncing thread has ended".to_owned();
-            (request.done)(Err(Arc::new(Error::Stopped { what: request.log.name(), why })));
+        if let Err(request) = result {
+            let reason = "its sync thread has exited".to_owned();
+            (request.done)(Err(Arc::new(Error::Stopped { resource: request.log.name(), reason })));
         }
     }
 
-    pub(super) fn chore(&self, chore: Chore) {
+    pub(super) fn job(&self, job: SegmentJob) {
         match &self.threads {
-            None => chore.run(),
+            None => job.run(),
             Some(threads) => {
-                // Nobody else may ever come for it, and a full disk waits for its room.
-                if let Err(TrySendError::Full(tidy @ Chore::Tidy(_))) = threads.chores.try_send(chore) {
-                    tidy.run();
+                // Recycle inline: no later job may come, and a full disk needs the space.
+                if let Err(TrySendError::Full(recycle @ SegmentJob::Recycle(_))) = threads.jobs.try_send(job) {
+                    recycle.run();
                 }
             }
         }
     }
 }
 
-impl Chore {
+impl SegmentJob {
     fn run(self) {
         match self {
-            Chore::Prepare(log, len) => log.prepare(len),
-            Chore::Tidy(log) => log.tidy(),
+            SegmentJob::Preallocate(log, len) => log.preallocate(len),
+            SegmentJob::Recycle(log) => log.recycle_purged(),
         }
     }
 }
 
-impl fmt::Debug for Request {
+impl fmt::Debug for SyncRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Request").field("log", &self.log.dir).field("upto", &self.upto).finish_non_exhaustive()
+        f.debug_struct("SyncRequest").field("log", &self.log.dir).field("upto", &self.upto).finish_non_exhaustive()
     }
 }
 
-/// Takes no more requests, and drops those that wait, when the thread ends.
-struct CloseOnEnd<'a>(&'a Lane);
+/// Closes the queue and drops its pending requests when the thread exits.
+struct CloseOnDrop<'a>(&'a SyncQueue);
 
-impl Drop for CloseOnEnd<'_> {
+impl Drop for CloseOnDrop<'_> {
     fn drop(&mut self) {
         self.0.close();
-        let left = std::mem::take(&mut self.0.state.lock().requests);
-        drop(left);
+        let pending = std::mem::take(&mut self.0.state.lock().requests);
+        drop(pending);
     }
 }
 
-/// One sync for all these requests of one log.
-fn serve(log: Arc<Log>, requests: Vec<Request>) {
+/// Completes all `requests` of one WAL with a single sync.
+fn sync_and_notify(log: Arc<WalInner>, requests: Vec<SyncRequest>) {
     let result = log.sync();
     for request in requests {
-        (request.done)(result.clone().map(|()| Synced { last: request.upto }));
+        (request.done)(result.clone().map(|()| SyncReceipt { last: request.upto }));
     }
 }
 
-fn sync_until_closed(lane: &Lane) {
-    // However the thread ends, nobody waits for it.
-    let _end = CloseOnEnd(lane);
-    let mut waiting: Vec<Request> = Vec::new();
-    // Logs that were synced and have no mark yet, the longest quiet first.
-    let mut quiet: Vec<(Instant, Weak<Log>)> = Vec::new();
-    while lane.take(quiet.first().map(|(since, _)| *since + QUIET), &mut waiting) {
-        while let Some(first) = waiting.first() {
+fn sync_until_closed(queue: &SyncQueue) {
+    // Close the queue on any exit, including a panic, so that no caller waits forever.
+    let _close_guard = CloseOnDrop(queue);
+    let mut pending: Vec<SyncRequest> = Vec::new();
+    // WALs that were synced but have no mark yet, longest idle first.
+    let mut idle: Vec<(Instant, Weak<WalInner>)> = Vec::new();
+    while queue.drain_into(idle.first().map(|(since, _)| *since + IDLE_MARK_DELAY), &mut pending) {
+        while let Some(first) = pending.first() {
             let log = first.log.clone();
-            let of_this_log = waiting.extract_if(.., |request| Arc::ptr_eq(&request.log, &log)).collect();
-            quiet.retain(|(_, other)| !std::ptr::eq(other.as_ptr(), Arc::as_ptr(&log)));
-            quiet.push((Instant::now(), Arc::downgrade(&log)));
-            serve(log, of_this_log);
+            let requests = pending.extract_if(.., |request| Arc::ptr_eq(&request.log, &log)).collect();
+            idle.retain(|(_, other)| !std::ptr::eq(other.as_ptr(), Arc::as_ptr(&log)));
+            idle.push((Instant::now(), Arc::downgrade(&log)));
+            sync_and_notify(log, requests);
         }
-        let due = quiet.partition_point(|(since, _)| since.elapsed() >= QUIET);
-        for (_, log) in quiet.drain(..due) {
+        let due = idle.partition_point(|(since, _)| since.elapsed() >= IDLE_MARK_DELAY);
+        for (_, log) in idle.drain(..due) {
             if let Some(log) = log.upgrade()
-                && let Err(error) = log.mark()
+                && let Err(error) = log.write_mark()
             {
-                // Its owner hears of it at the next append, unless it is a replica that has moved away.
+                // The owner gets the error on its next append, unless the replica has been removed.
                 match &*error {
                     Error::Closed { .. } | Error::Stopped { .. } => {
-                        tracing::debug!(log = %log.name(), %error, "the end of the log is not marked")
+                        tracing::debug!(log = %log.name(), %error, "skipped WAL mark")
                     }
-                    _ => tracing::error!(log = %log.name(), %error, "could not mark the end of the log"),
+                    _ => tracing::error!(log = %log.name(), %error, "could not write WAL mark"),
                 }
             }
         }

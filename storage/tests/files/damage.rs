@@ -1,123 +1,123 @@
-//! A flipped bit or a missing byte is found, named and never served.
+//! A flipped bit or a missing byte is detected, reported with the file's path, and never served.
 
 use std::path::Path;
 
 use storage::Error;
-use storage::disk::{Disk, FaultyDisk};
+use storage::disk::{FaultInjectionFileSystem, FileSystem};
 use storage::manifest::{FileMeta, Manifest};
-use storage::parquet_file::{Effort, inspect, verify};
+use storage::parquet_file::{EncodingProfile, inspect, verify};
 
 use crate::support::*;
 
-fn assert_names_it<T: std::fmt::Debug>(result: storage::Result<T>, meta: &FileMeta, what: &str) {
-    let error = result.expect_err(what);
-    assert!(matches!(error, Error::Corrupt { .. }), "{what}: {error}");
-    assert!(error.to_string().contains(&meta.path), "{what}: {error}");
+fn assert_corruption_names_file<T: std::fmt::Debug>(result: storage::Result<T>, meta: &FileMeta, context: &str) {
+    let error = result.expect_err(context);
+    assert!(matches!(error, Error::Corrupt { .. }), "{context}: {error}");
+    assert!(error.to_string().contains(&meta.path), "{context}: {error}");
 }
 
 #[test]
-fn any_flipped_bit_of_a_file_is_found_by_a_scan_and_by_verify() {
-    for effort in [Effort::Cheap, Effort::Rich] {
-        let disk = FaultyDisk::new(1);
+fn scan_and_verify_detect_any_flipped_bit() {
+    for effort in [EncodingProfile::Fast, EncodingProfile::Compact] {
+        let disk = FaultInjectionFileSystem::new(1);
         let rows = random_rows(5, 400, today());
         let meta = write(&files_on(&disk), &rows, Some(TODAY), effort).unwrap();
         let path = Path::new(DIR).join(&meta.path);
-        // The first four bytes are the magic, which no reader of this crate looks at.
+        // Skip the four magic bytes at the start, which this crate's reader does not check.
         let tail = meta.bytes - meta.tail_bytes;
-        let places = (4..tail).step_by(37).chain((tail..meta.bytes).step_by(11)).chain(meta.bytes - 12..meta.bytes);
-        for at in places {
-            let bit = (at % 8) as u8;
-            disk.flip_bit(&path, at, bit);
-            assert_names_it(read(&files_on(&disk), &meta), &meta, &format!("scan, byte {at}"));
-            assert_names_it(verify(&disk, Path::new(DIR), &meta), &meta, &format!("verify, byte {at}"));
-            disk.flip_bit(&path, at, bit);
+        let offsets = (4..tail).step_by(37).chain((tail..meta.bytes).step_by(11)).chain(meta.bytes - 12..meta.bytes);
+        for offset in offsets {
+            let bit = (offset % 8) as u8;
+            disk.flip_bit(&path, offset, bit);
+            assert_corruption_names_file(read(&files_on(&disk), &meta), &meta, &format!("scan, byte {offset}"));
+            assert_corruption_names_file(verify(&disk, Path::new(DIR), &meta), &meta, &format!("verify, byte {offset}"));
+            disk.flip_bit(&path, offset, bit);
         }
         disk.flip_bit(&path, 0, 3);
-        assert_names_it(verify(&disk, Path::new(DIR), &meta), &meta, "verify, byte 0");
+        assert_corruption_names_file(verify(&disk, Path::new(DIR), &meta), &meta, "verify, byte 0");
         disk.flip_bit(&path, 0, 3);
         assert_eq!(read(&files_on(&disk), &meta).unwrap(), rows);
     }
 }
 
 #[test]
-fn inspecting_finds_damage_with_the_manifest_everywhere_and_without_it_in_every_page() {
-    let disk = FaultyDisk::new(1);
+fn inspect_detects_corruption_anywhere_with_a_manifest_and_in_pages_without() {
+    let disk = FaultInjectionFileSystem::new(1);
     let rows = random_rows(5, 400, today());
-    let meta = write(&files_on(&disk), &rows, Some(TODAY), Effort::Cheap).unwrap();
+    let meta = write(&files_on(&disk), &rows, Some(TODAY), EncodingProfile::Fast).unwrap();
     let path = Path::new(DIR).join(&meta.path);
     let pages = meta.bytes - meta.tail_bytes;
-    for at in (4..pages).step_by(101) {
-        disk.flip_bit(&path, at, 1);
-        assert_names_it(inspect(&disk, &path), &meta, &format!("byte {at}"));
-        disk.flip_bit(&path, at, 1);
+    for offset in (4..pages).step_by(101) {
+        disk.flip_bit(&path, offset, 1);
+        assert_corruption_names_file(inspect(&disk, &path), &meta, &format!("byte {offset}"));
+        disk.flip_bit(&path, offset, 1);
     }
     let mut manifest = Manifest::default();
     manifest.files.insert(meta.path.clone(), meta.clone());
     manifest.save(&disk, Path::new(DIR)).unwrap();
-    assert_eq!(inspect(&disk, &path).unwrap().named, Some(meta.clone()));
-    for at in (0..meta.bytes).step_by(173) {
-        disk.flip_bit(&path, at, 1);
-        assert_names_it(inspect(&disk, &path), &meta, &format!("byte {at}"));
-        disk.flip_bit(&path, at, 1);
+    assert_eq!(inspect(&disk, &path).unwrap().manifest_entry, Some(meta.clone()));
+    for offset in (0..meta.bytes).step_by(173) {
+        disk.flip_bit(&path, offset, 1);
+        assert_corruption_names_file(inspect(&disk, &path), &meta, &format!("byte {offset}"));
+        disk.flip_bit(&path, offset, 1);
     }
 }
 
-/// Others write Parquet too, without checksums of their own.
+/// Parquet files from other writers have no page checksums of ours.
 #[test]
-fn a_file_without_page_checksums_is_damaged_if_it_is_ours() {
-    let disk = FaultyDisk::new(1);
-    let meta = write(&files_on(&disk), &random_rows(5, 400, today()), Some(TODAY), Effort::Cheap).unwrap();
+fn own_file_without_page_checksums_is_corrupt() {
+    let disk = FaultInjectionFileSystem::new(1);
+    let meta = write(&files_on(&disk), &random_rows(5, 400, today()), Some(TODAY), EncodingProfile::Fast).unwrap();
     let path = Path::new(DIR).join(&meta.path);
-    let whole = bytes(&disk, &meta);
+    let original = bytes(&disk, &meta);
     let without = |key: &str| {
-        let mut bytes = whole.clone();
-        let places: Vec<usize> = (0..bytes.len() - key.len()).filter(|&at| bytes[at..].starts_with(key.as_bytes())).collect();
-        places.into_iter().for_each(|at| bytes[at] ^= 1);
+        let mut bytes = original.clone();
+        let offsets: Vec<usize> = (0..bytes.len() - key.len()).filter(|&offset| bytes[offset..].starts_with(key.as_bytes())).collect();
+        offsets.into_iter().for_each(|offset| bytes[offset] ^= 1);
         bytes
     };
-    let elsewhere = Path::new(DIR).join("phone.parquet");
-    disk.create(&elsewhere).unwrap();
-    disk.set_bytes(&elsewhere, without("alluvium.pages"));
-    assert!(matches!(inspect(&disk, &elsewhere), Err(Error::Corrupt { .. })), "its footer says that we wrote it");
-    // Others keep our notes when they write a file of ours anew.
-    disk.set_bytes(&elsewhere, without("alluvium "));
-    assert_eq!(inspect(&disk, &elsewhere).map(|report| (report.pages, report.rows)).unwrap(), (None, meta.rows));
+    let foreign_path = Path::new(DIR).join("phone.parquet");
+    disk.create(&foreign_path).unwrap();
+    disk.set_bytes(&foreign_path, without("alluvium.pages"));
+    assert!(matches!(inspect(&disk, &foreign_path), Err(Error::Corrupt { .. })), "the footer identifies alluvium as the writer");
+    // Other tools preserve our key-value metadata when they rewrite one of our files.
+    disk.set_bytes(&foreign_path, without("alluvium "));
+    assert_eq!(inspect(&disk, &foreign_path).map(|report| (report.pages, report.rows)).unwrap(), (None, meta.rows));
     disk.set_bytes(&path, without("alluvium"));
-    assert_names_it(inspect(&disk, &path), &meta, "it has a name of ours");
+    assert_corruption_names_file(inspect(&disk, &path), &meta, "the path identifies an alluvium file");
 }
 
 #[test]
-fn a_file_cut_short_is_found() {
-    let disk = FaultyDisk::new(1);
+fn truncated_file_is_detected() {
+    let disk = FaultInjectionFileSystem::new(1);
     let rows = random_rows(5, 400, today());
-    let meta = write(&files_on(&disk), &rows, Some(TODAY), Effort::Cheap).unwrap();
+    let meta = write(&files_on(&disk), &rows, Some(TODAY), EncodingProfile::Fast).unwrap();
     let path = Path::new(DIR).join(&meta.path);
-    let whole = bytes(&disk, &meta);
-    for len in (0..whole.len()).step_by(501) {
-        disk.set_bytes(&path, whole[..len].to_vec());
-        assert_names_it(read(&files_on(&disk), &meta), &meta, &format!("{len} bytes"));
-        assert_names_it(verify(&disk, Path::new(DIR), &meta), &meta, &format!("{len} bytes"));
-        assert_names_it(inspect(&disk, &path), &meta, &format!("{len} bytes"));
+    let original = bytes(&disk, &meta);
+    for len in (0..original.len()).step_by(501) {
+        disk.set_bytes(&path, original[..len].to_vec());
+        assert_corruption_names_file(read(&files_on(&disk), &meta), &meta, &format!("{len} bytes"));
+        assert_corruption_names_file(verify(&disk, Path::new(DIR), &meta), &meta, &format!("{len} bytes"));
+        assert_corruption_names_file(inspect(&disk, &path), &meta, &format!("{len} bytes"));
     }
 }
 
 #[test]
-fn a_bit_that_flips_while_the_file_is_open_is_found_by_the_next_scan() {
-    let disk = FaultyDisk::new(1);
+fn bit_flip_in_an_open_file_is_detected_by_the_next_scan() {
+    let disk = FaultInjectionFileSystem::new(1);
     let rows = random_rows(5, 400, today());
     let files = files_on(&disk);
-    let meta = write(&files, &rows, Some(TODAY), Effort::Cheap).unwrap();
+    let meta = write(&files, &rows, Some(TODAY), EncodingProfile::Fast).unwrap();
     assert_eq!(read(&files, &meta).unwrap(), rows);
     disk.flip_bit(&Path::new(DIR).join(&meta.path), meta.bytes / 3, 5);
-    assert_names_it(read(&files, &meta), &meta, "scan of an open file");
+    assert_corruption_names_file(read(&files, &meta), &meta, "scan of an open file");
 }
 
 #[test]
-fn a_file_with_other_rows_under_a_known_name_is_refused() {
-    let disk = FaultyDisk::new(1);
+fn file_replaced_with_other_contents_is_rejected() {
+    let disk = FaultInjectionFileSystem::new(1);
     let files = files_on(&disk);
-    let meta = write(&files, &random_rows(5, 400, today()), Some(TODAY), Effort::Cheap).unwrap();
-    let other = write(&files, &random_rows(6, 400, today()), Some(TODAY), Effort::Cheap).unwrap();
+    let meta = write(&files, &random_rows(5, 400, today()), Some(TODAY), EncodingProfile::Fast).unwrap();
+    let other = write(&files, &random_rows(6, 400, today()), Some(TODAY), EncodingProfile::Fast).unwrap();
     disk.set_bytes(&Path::new(DIR).join(&meta.path), bytes(&disk, &other));
-    assert_names_it(read(&files, &meta), &meta, "scan");
+    assert_corruption_names_file(read(&files, &meta), &meta, "scan");
 }

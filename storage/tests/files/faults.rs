@@ -1,18 +1,19 @@
-//! Every I/O of a flush fails once: nothing half-done is named, and the same flush succeeds afterwards.
+//! Fails each I/O of a flush in turn. No partial file is ever referenced, and a retry of the flush
+//! succeeds.
 
 use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
 
 use model::{LogIndex, ReplicaId, Term};
-use storage::disk::{FaultyDisk, RealDisk};
+use storage::disk::{FaultInjectionFileSystem, LocalFileSystem};
 use storage::manifest::{Manifest, ManifestEdit};
 use storage::parquet_file::{ParquetFiles, verify};
 use storage::{Error, Result};
 
 use crate::support::*;
 
-/// Today and two earlier days with few rows, which share a `late/` file.
+/// Returns rows for today and for two earlier days with few rows, which share a `late/` file.
 fn three_days(seed: u64) -> Model {
     let mut rows = random_rows(seed, 60, today());
     for (seed, days) in [(seed + 1, 3), (seed + 2, 5)] {
@@ -24,7 +25,7 @@ fn three_days(seed: u64) -> Model {
 
 #[test]
 fn a_flush_writes_the_newest_day_and_one_late_file() {
-    let disk = FaultyDisk::new(1);
+    let disk = FaultInjectionFileSystem::new(1);
     let files = files_on(&disk);
     let rows = three_days(1);
     let metas = flush_rows(&files, &rows, 3..=8).unwrap();
@@ -34,16 +35,16 @@ fn a_flush_writes_the_newest_day_and_one_late_file() {
 }
 
 #[test]
-fn a_flush_that_fails_at_any_io_leaves_nothing_and_succeeds_the_next_time() {
+fn flush_failing_at_any_io_leaves_no_files_and_succeeds_on_retry() {
     for kind in [ErrorKind::StorageFull, ErrorKind::Other] {
         let mut failed = 0;
         for n in 1.. {
-            let disk = FaultyDisk::new(n);
+            let disk = FaultInjectionFileSystem::new(n);
             let files = files_on(&disk);
             let rows = three_days(n);
             disk.fail_once(n, kind);
             let flushed = flush_rows(&files, &rows, 0..=9);
-            disk.heal();
+            disk.clear_faults();
             match flushed {
                 Ok(metas) => {
                     assert_eq!(read_all(&files, &metas).unwrap(), rows);
@@ -54,7 +55,7 @@ fn a_flush_that_fails_at_any_io_leaves_nothing_and_succeeds_the_next_time() {
                     if kind == ErrorKind::StorageFull {
                         assert!(matches!(error, Error::DiskFull { .. }), "I/O {n}: {error}");
                     }
-                    assert_eq!(names(&disk), Vec::<String>::new(), "I/O {n}");
+                    assert_eq!(file_paths(&disk), Vec::<String>::new(), "I/O {n}");
                     let metas = flush_rows(&files, &rows, 0..=9).unwrap();
                     assert_eq!(read_all(&files, &metas).unwrap(), rows);
                 }
@@ -65,31 +66,31 @@ fn a_flush_that_fails_at_any_io_leaves_nothing_and_succeeds_the_next_time() {
 }
 
 #[test]
-fn a_flush_on_a_full_disk_succeeds_once_there_is_room() {
-    let disk = FaultyDisk::new(1);
+fn flush_on_a_full_disk_succeeds_once_space_is_freed() {
+    let disk = FaultInjectionFileSystem::new(1);
     let files = files_on(&disk);
     let rows = three_days(1);
     disk.set_capacity(2_000);
     assert!(matches!(flush_rows(&files, &rows, 0..=9), Err(Error::DiskFull { .. })));
-    assert_eq!(names(&disk), Vec::<String>::new());
+    assert_eq!(file_paths(&disk), Vec::<String>::new());
     disk.set_capacity(1 << 20);
     let metas = flush_rows(&files, &rows, 0..=9).unwrap();
     assert_eq!(read_all(&files, &metas).unwrap(), rows);
 }
 
 #[test]
-fn files_that_somebody_left_between_the_folders_are_no_parquet_files() {
+fn listing_ignores_stray_files() {
     let dir = tempfile::tempdir().unwrap();
-    let files = ParquetFiles::new(Arc::new(RealDisk), dir.path().to_owned(), ReplicaId(7));
+    let files = ParquetFiles::new(Arc::new(LocalFileSystem), dir.path().to_owned(), ReplicaId(7));
     let meta = flush_rows(&files, &random_rows(1, 10, today()), 0..=9).unwrap().remove(0);
-    for folder in dir.path().join(&meta.path).ancestors().skip(1).take_while(|folder| *folder != dir.path()) {
-        std::fs::write(folder.join(".DS_Store"), "left here").unwrap();
+    for ancestor in dir.path().join(&meta.path).ancestors().skip(1).take_while(|ancestor| *ancestor != dir.path()) {
+        std::fs::write(ancestor.join(".DS_Store"), "left here").unwrap();
     }
     assert_eq!(files.list().unwrap(), [meta.path]);
 }
 
-/// Flushes, applies and saves, as a shard does.
-fn flush_and_save(disk: &FaultyDisk, manifest: &mut Manifest, rows: &Model, end: u64) -> Result<()> {
+/// Flushes, applies the edit and saves the manifest, as a shard does.
+fn flush_and_save(disk: &FaultInjectionFileSystem, manifest: &mut Manifest, rows: &Model, end: u64) -> Result<()> {
     let files = files_on(disk);
     let start = manifest.flushed.map(|(_, index)| index);
     let metas = flush_rows(&files, rows, start.map_or(0, |i| i.0 + 1)..=end)?;
@@ -102,38 +103,38 @@ fn flush_and_save(disk: &FaultyDisk, manifest: &mut Manifest, rows: &Model, end:
 }
 
 #[test]
-fn after_a_power_loss_or_a_kill_at_any_io_every_named_file_is_whole() {
-    let mut ended = false;
+fn every_file_in_the_manifest_is_intact_after_power_loss_or_kill_at_any_io() {
+    let mut completed = false;
     for n in 1.. {
-        let disk = FaultyDisk::new(n);
+        let disk = FaultInjectionFileSystem::new(n);
         let mut manifest = Manifest::default();
         let first = three_days(1);
         flush_and_save(&disk, &mut manifest, &first, 9).unwrap();
         let mut both = first.clone();
-        write_over(&mut both, &three_days(3));
+        apply_writes(&mut both, &three_days(3));
         disk.fail_from(n, ErrorKind::Other);
         let saved = flush_and_save(&disk, &mut manifest, &three_days(3), 19);
-        for (what, after) in [("power loss", disk.power_loss(n)), ("kill", disk.kill())] {
+        for (crash, after) in [("power loss", disk.power_loss(n)), ("kill", disk.kill())] {
             let loaded = Manifest::load(&after, Path::new(DIR)).unwrap().unwrap();
             for meta in loaded.files.values() {
-                let whole = verify(&after, Path::new(DIR), meta).map_err(|e| e.to_string());
-                assert_eq!(whole, Ok(()), "{what} at I/O {n}");
+                let verified = verify(&after, Path::new(DIR), meta).map_err(|e| e.to_string());
+                assert_eq!(verified, Ok(()), "{crash} at I/O {n}");
             }
             let rows = read_all(&files_on(&after), loaded.files.values()).unwrap();
             let expected = if loaded.flushed == Some((Term(1), LogIndex(19))) { &both } else { &first };
-            assert_eq!(rows, *expected, "{what} at I/O {n}");
-            assert!(saved.is_err() || loaded.flushed == Some((Term(1), LogIndex(19))), "{what} at I/O {n}");
-            // What a crash left behind is found by listing, and nothing that is live is taken for it.
+            assert_eq!(rows, *expected, "{crash} at I/O {n}");
+            assert!(saved.is_err() || loaded.flushed == Some((Term(1), LogIndex(19))), "{crash} at I/O {n}");
+            // Listing finds the orphans of the crash, and no live file is mistaken for one.
             let files = files_on(&after);
-            let found = files.list().unwrap();
-            let orphans = loaded.orphans(found.iter().map(String::as_str));
+            let listed = files.list().unwrap();
+            let orphans = loaded.orphans(listed.iter().map(String::as_str));
             files.remove(orphans);
-            assert_eq!(files.list().unwrap().len(), loaded.files.len(), "{what} at I/O {n}");
+            assert_eq!(files.list().unwrap().len(), loaded.files.len(), "{crash} at I/O {n}");
         }
         if saved.is_ok() {
-            ended = true;
+            completed = true;
             break;
         }
     }
-    assert!(ended);
+    assert!(completed);
 }

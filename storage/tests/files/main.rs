@@ -1,5 +1,5 @@
-//! Parquet files from outside: written, read by us and by a stock reader, damaged, interrupted, compacted, and always
-//! compared with a `BTreeMap` of rows.
+//! Integration tests for Parquet files: writing, reading (also with a stock reader), corruption,
+//! I/O faults and compaction. Results are compared with a `BTreeMap` of rows.
 
 mod compaction;
 mod damage;

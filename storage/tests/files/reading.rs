@@ -1,4 +1,5 @@
-//! Files give back what was written: to us, pruned or not, and to a stock Parquet reader.
+//! Files return the rows that were written, with and without pruning, and are readable by a stock
+//! Parquet reader.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -14,18 +15,18 @@ use parquet::arrow::arrow_reader::ParquetRecordBatchReaderBuilder;
 use parquet::basic::{ConvertedType, Encoding};
 use parquet::file::metadata::SortingColumn;
 use proptest::prelude::*;
-use storage::disk::{Disk, FaultyDisk, RealDisk};
+use storage::disk::{FaultInjectionFileSystem, FileSystem, LocalFileSystem};
 use storage::manifest::FileMeta;
-use storage::parquet_file::{Effort, ParquetFiles, inspect};
+use storage::parquet_file::{EncodingProfile, ParquetFiles, inspect};
 use storage::scan::{ScanColumn, ScanRequest, TagFilter, arrow_schema};
 use storage::{Error, Result, Shard, ShardOptions};
 
 use crate::support::*;
 
 #[test]
-fn a_stock_reader_sees_names_types_order_and_rows_as_declared() {
-    for effort in [Effort::Cheap, Effort::Rich] {
-        let disk = FaultyDisk::new(1);
+fn stock_reader_sees_the_declared_names_types_order_and_rows() {
+    for effort in [EncodingProfile::Fast, EncodingProfile::Compact] {
+        let disk = FaultInjectionFileSystem::new(1);
         let rows = random_rows(5, 2_000, today());
         let meta = write(&files_on(&disk), &rows, Some(TODAY), effort).unwrap();
         let builder = ParquetRecordBatchReaderBuilder::try_new(Bytes::from(bytes(&disk, &meta))).unwrap();
@@ -48,7 +49,7 @@ fn a_stock_reader_sees_names_types_order_and_rows_as_declared() {
         assert_eq!(sorting, [(1, false, true), (2, false, true), (0, false, true)]);
         assert_eq!(builder.metadata().file_metadata().schema_descr().column(1).converted_type(), ConvertedType::UTF8);
         assert!(group.columns().iter().all(|c| c.statistics().is_some() && c.offset_index_offset().is_some()));
-        // Read as it stands, and only then turned into the types of this program.
+        // Read with the file's own types, then cast to alluvium's.
         let ours = arrow_schema(&table());
         let batches = builder.build().unwrap().map(|batch| {
             let batch = batch.unwrap();
@@ -60,11 +61,11 @@ fn a_stock_reader_sees_names_types_order_and_rows_as_declared() {
 }
 
 #[test]
-fn the_manifest_entry_tells_what_is_in_the_file() {
-    let disk = FaultyDisk::new(1);
+fn manifest_entry_describes_the_file() {
+    let disk = FaultInjectionFileSystem::new(1);
     let rows = random_rows(6, 500, today());
     let files = files_on(&disk);
-    let meta = write(&files, &rows, Some(TODAY), Effort::Cheap).unwrap();
+    let meta = write(&files, &rows, Some(TODAY), EncodingProfile::Fast).unwrap();
     assert_eq!(meta.rows, rows.len() as u64);
     assert_eq!(meta.bytes, bytes(&disk, &meta).len() as u64);
     assert_eq!(meta.min_time, rows.keys().map(|k| k.1).min().unwrap());
@@ -77,34 +78,34 @@ fn the_manifest_entry_tells_what_is_in_the_file() {
 }
 
 #[test]
-fn a_late_file_knows_its_days() {
-    let disk = FaultyDisk::new(1);
+fn late_file_records_its_days() {
+    let disk = FaultInjectionFileSystem::new(1);
     let mut rows = random_rows(1, 50, 0..=DAY - 1);
     rows.extend(random_rows(2, 50, -3 * DAY..=-2 * DAY - 1));
-    let meta = write(&files_on(&disk), &rows, None, Effort::Cheap).unwrap();
+    let meta = write(&files_on(&disk), &rows, None, EncodingProfile::Fast).unwrap();
     assert_eq!((meta.day, &*meta.days()), (None, &[-3, 0][..]));
     assert!(meta.path.contains("/late/"), "{}", meta.path);
 }
 
 #[test]
-fn inspecting_a_file_tells_its_columns_and_that_it_is_whole() {
-    let disk = FaultyDisk::new(1);
+fn inspect_reports_columns_and_checksum() {
+    let disk = FaultInjectionFileSystem::new(1);
     let rows = random_rows(6, 500, today());
-    let meta = write(&files_on(&disk), &rows, Some(TODAY), Effort::Rich).unwrap();
+    let meta = write(&files_on(&disk), &rows, Some(TODAY), EncodingProfile::Compact).unwrap();
     let report = inspect(&disk, &std::path::Path::new(DIR).join(&meta.path)).unwrap();
     assert_eq!((report.rows, report.bytes, report.checksum), (meta.rows, meta.bytes, meta.checksum));
     assert_eq!(report.times, Some((meta.min_time, meta.max_time)));
-    assert_eq!(report.named, None);
+    assert_eq!(report.manifest_entry, None);
     let names: Vec<&str> = report.columns.iter().map(|c| c.name.as_str()).collect();
     assert_eq!(names, ["time", "device_id", "region", "celsius", "steps", "total", "on", "note"]);
     assert_eq!(report.columns[3].nulls, rows.values().filter(|f| f.celsius.is_none()).count() as u64);
-    let notes: std::collections::HashMap<_, _> = report.notes.into_iter().collect();
+    let notes: std::collections::HashMap<_, _> = report.key_values.into_iter().collect();
     assert_eq!((notes["alluvium.database"].as_str(), notes["alluvium.table"].as_str()), ("default", "phone/α"));
 }
 
 #[test]
-fn inspecting_a_file_of_others_tells_times_in_their_own_unit() {
-    let disk = FaultyDisk::new(1);
+fn inspect_respects_the_time_unit_of_a_foreign_file() {
+    let disk = FaultInjectionFileSystem::new(1);
     let path = std::path::Path::new("others.parquet");
     let times: ArrayRef = Arc::new(TimestampMicrosecondArray::from(vec![1_500_000, -7]));
     let batch = RecordBatch::try_from_iter([("time", times)]).unwrap();
@@ -127,10 +128,10 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn a_file_gives_back_what_was_written(rows in any_rows(), rich: bool) {
-        let disk = FaultyDisk::new(1);
+    fn file_round_trips_its_rows(rows in any_rows(), high_compression: bool) {
+        let disk = FaultInjectionFileSystem::new(1);
         let files = files_on(&disk);
-        let effort = if rich { Effort::Rich } else { Effort::Cheap };
+        let effort = if high_compression { EncodingProfile::Compact } else { EncodingProfile::Fast };
         let meta = write(&files, &rows, Some(TODAY), effort).unwrap();
         prop_assert_eq!(read(&files, &meta).unwrap(), rows);
     }
@@ -144,11 +145,11 @@ proptest! {
         region in prop::option::of(prop::option::of("eu|us|xx")),
     ) {
         let rows = random_rows(seed, 400, today());
-        let disk = FaultyDisk::new(1);
+        let disk = FaultInjectionFileSystem::new(1);
         let files = files_on(&disk);
-        let meta = write(&files, &rows, Some(TODAY), Effort::Cheap).unwrap();
+        let meta = write(&files, &rows, Some(TODAY), EncodingProfile::Fast).unwrap();
         let start = today().start() + from * (DAY / 60);
-        let mut request = ScanRequest { times: start..=start + len * (DAY / 60), ..everything() };
+        let mut request = ScanRequest { times: start..=start + len * (DAY / 60), ..full_scan() };
         let devices: Option<Vec<Option<String>>> =
             devices.map(|d| d.into_iter().map(|d| d.map(|d| format!("device-{d:03}"))).collect());
         if let Some(values) = &devices {
@@ -169,7 +170,7 @@ proptest! {
 
 #[test]
 fn many_row_groups_are_pruned_without_losing_a_row() {
-    let disk = FaultyDisk::new(1);
+    let disk = FaultInjectionFileSystem::new(1);
     let files = files_on(&disk);
     let mut rows = Model::new();
     for device in 0..300 {
@@ -178,76 +179,78 @@ fn many_row_groups_are_pruned_without_losing_a_row() {
             rows.insert(key, Fields { steps: Some(device * 1_000 + i), ..Fields::default() });
         }
     }
-    for effort in [Effort::Cheap, Effort::Rich] {
+    for effort in [EncodingProfile::Fast, EncodingProfile::Compact] {
         let meta = write(&files, &rows, Some(TODAY), effort).unwrap();
         let report = inspect(&disk, &std::path::Path::new(DIR).join(&meta.path)).unwrap();
         assert_eq!(report.row_groups, 3);
         let values = vec![Some("device-170".to_owned()), Some("device-299".to_owned())];
         let tags = vec![TagFilter { column: ColumnId(0), values: values.clone() }];
         let request =
-            ScanRequest { times: today().start() + 5 * 80_000_000_000..=today().start() + 900 * 80_000_000_000, tags, ..everything() };
-        let before = disk.ios();
-        let found = rows_of(&scan(&files, &meta, &request));
-        // Of about 8 columns x 20 pages only those of two devices are read.
-        assert!(disk.ios() - before < 60, "{} reads", disk.ios() - before);
+            ScanRequest { times: today().start() + 5 * 80_000_000_000..=today().start() + 900 * 80_000_000_000, tags, ..full_scan() };
+        let before = disk.io_count();
+        let actual = rows_of(&scan(&files, &meta, &request));
+        // Of about 8 columns x 20 pages, only the pages of two devices are read.
+        assert!(disk.io_count() - before < 60, "{} reads", disk.io_count() - before);
         let mut expected = rows.clone();
         expected.retain(|((device, _), time), _| request.times.contains(time) && values.contains(device));
-        assert_eq!(found.len(), 2 * 896);
-        assert_eq!(found, expected);
+        assert_eq!(actual.len(), 2 * 896);
+        assert_eq!(actual, expected);
     }
 }
 
 #[test]
-fn a_few_large_texts_leave_the_batches_of_the_other_rows_long_and_the_footer_small() {
-    let disk = FaultyDisk::new(1);
+fn a_few_large_strings_neither_shrink_other_batches_nor_inflate_the_footer() {
+    let disk = FaultInjectionFileSystem::new(1);
     let files = files_on(&disk);
     let row = |i: i64| {
-        // No letter of the large ones has a next one of its length.
+        // U+007F has no successor of the same encoded length, so statistics cannot truncate the
+        // large values.
         let note = if (30_000..30_020).contains(&i) { "\u{7f}".repeat(1 << 20) + &i.to_string() } else { format!("no short note, {i}") };
         (((Some(format!("device-{}", i / 20_000)), None), today().start() + i), Fields { note: Some(note), ..Fields::default() })
     };
     let rows: Model = (0..140_000).map(row).collect();
-    for effort in [Effort::Cheap, Effort::Rich] {
+    for effort in [EncodingProfile::Fast, EncodingProfile::Compact] {
         let meta = write(&files, &rows, Some(TODAY), effort).unwrap();
         assert!(meta.tail_bytes < 3 << 20, "a tail of {} bytes", meta.tail_bytes);
-        let batches = scan(&files, &meta, &everything());
+        let batches = scan(&files, &meta, &full_scan());
         assert!(batches.len() < 300, "{} batches", batches.len());
         assert!(batches.iter().all(|batch| batch.column(7).as_string_view().total_buffer_bytes_used() < 6 << 20));
         assert!(rows_of(&batches) == rows);
         let tags = vec![TagFilter { column: ColumnId(0), values: vec![Some("device-1".to_owned()), Some("device-6".to_owned())] }];
-        let some = ScanRequest { times: today().start() + 30_010..=today().start() + 135_000, tags, ..everything() };
+        let filtered = ScanRequest { times: today().start() + 30_010..=today().start() + 135_000, tags, ..full_scan() };
         let expected: Model = (30_010..40_000).chain(120_000..=135_000).map(row).collect();
-        assert!(rows_of(&scan(&files, &meta, &some)) == expected);
+        assert!(rows_of(&scan(&files, &meta, &filtered)) == expected);
     }
 }
 
-/// The Parquet library looks at all rows' tags while it opens a scan that is filtered by one.
+/// The Parquet library reads the tag column of all rows when it opens a scan that filters on that
+/// tag.
 #[test]
-fn a_scan_that_nobody_waits_for_reads_no_further_page() {
-    let disk = FaultyDisk::new(1);
+fn cancelled_scan_reads_no_more_pages() {
+    let disk = FaultInjectionFileSystem::new(1);
     let files = files_on(&disk);
-    let meta = write(&files, &random_rows(3, 2_500, today()), Some(TODAY), Effort::Cheap).unwrap();
+    let meta = write(&files, &random_rows(3, 2_500, today()), Some(TODAY), EncodingProfile::Fast).unwrap();
     let file = files.open(&meta).unwrap();
     let in_europe = TagFilter { column: table().column("region").unwrap().id, values: vec![Some("eu".to_owned())] };
     for tags in [vec![in_europe], Vec::new()] {
-        let request = ScanRequest { tags, ..everything() };
+        let request = ScanRequest { tags, ..full_scan() };
         let read = || file.scan(&request).and_then(|rows| rows.collect::<Result<Vec<_>>>());
-        let before = disk.ios();
+        let before = disk.io_count();
         assert!(!read().unwrap().is_empty());
-        let whole = disk.ios();
-        assert!(whole > before);
-        request.stopped.store(true, Ordering::Relaxed);
+        let ios_after_scan = disk.io_count();
+        assert!(ios_after_scan > before);
+        request.cancelled.store(true, Ordering::Relaxed);
         assert!(matches!(read(), Err(Error::Closed { .. })));
-        assert_eq!(disk.ios(), whole);
+        assert_eq!(disk.io_count(), ios_after_scan);
     }
 }
 
 #[test]
-fn a_column_that_the_file_lacks_is_null_and_filters_like_an_absent_tag() {
-    let disk = FaultyDisk::new(1);
+fn column_missing_from_the_file_is_null_and_filters_like_an_absent_tag() {
+    let disk = FaultInjectionFileSystem::new(1);
     let files = files_on(&disk);
     let rows = random_rows(3, 100, today());
-    let meta = write(&files, &rows, Some(TODAY), Effort::Cheap).unwrap();
+    let meta = write(&files, &rows, Some(TODAY), EncodingProfile::Fast).unwrap();
     let mut newer: TableSchema = (*table()).clone();
     newer.add(&NewColumn { name: "model".into(), field: None }, "device_id", 100).unwrap();
     newer.add(&NewColumn { name: "humidity".into(), field: Some(ColumnType::F64) }, "device_id", 100).unwrap();
@@ -256,7 +259,7 @@ fn a_column_that_the_file_lacks_is_null_and_filters_like_an_absent_tag() {
         table: Arc::new(newer.clone()),
         projection: vec![ScanColumn::Column(humidity), ScanColumn::Column(model), ScanColumn::Time],
         tags: vec![TagFilter { column: model, values }],
-        ..everything()
+        ..full_scan()
     };
     let absent = scan(&files, &meta, &request(vec![None]));
     assert_eq!(absent.iter().map(RecordBatch::num_rows).sum::<usize>(), rows.len());
@@ -269,55 +272,55 @@ fn a_column_that_the_file_lacks_is_null_and_filters_like_an_absent_tag() {
 }
 
 #[test]
-fn no_column_at_all_still_counts_rows() {
-    let disk = FaultyDisk::new(1);
+fn empty_projection_still_counts_rows() {
+    let disk = FaultInjectionFileSystem::new(1);
     let files = files_on(&disk);
     let rows = random_rows(3, 2_500, today());
-    let meta = write(&files, &rows, Some(TODAY), Effort::Cheap).unwrap();
-    let request = ScanRequest { projection: Vec::new(), ..everything() };
+    let meta = write(&files, &rows, Some(TODAY), EncodingProfile::Fast).unwrap();
+    let request = ScanRequest { projection: Vec::new(), ..full_scan() };
     assert_eq!(scan(&files, &meta, &request).iter().map(RecordBatch::num_rows).sum::<usize>(), rows.len());
 }
 
 #[test]
-fn a_compacted_file_is_smaller_and_encoded_by_what_its_columns_hold() {
-    let disk = FaultyDisk::new(1);
+fn compacted_file_is_smaller_and_uses_data_dependent_encodings() {
+    let disk = FaultInjectionFileSystem::new(1);
     let files = files_on(&disk);
     let mut rows = Model::new();
     for i in 0..5_000i64 {
         let fields = Fields { steps: Some(i * 7), celsius: Some(f64::from(i as i32 % 300) / 10.0), ..Fields::default() };
         rows.insert(((Some("a".to_owned()), None), today().start() + i), fields);
     }
-    let cheap = write(&files, &rows, Some(TODAY), Effort::Cheap).unwrap();
-    let rich = write(&files, &rows, Some(TODAY), Effort::Rich).unwrap();
-    assert!(rich.bytes < cheap.bytes, "{} of {}", rich.bytes, cheap.bytes);
+    let flushed = write(&files, &rows, Some(TODAY), EncodingProfile::Fast).unwrap();
+    let compacted = write(&files, &rows, Some(TODAY), EncodingProfile::Compact).unwrap();
+    assert!(compacted.bytes < flushed.bytes, "{} of {}", compacted.bytes, flushed.bytes);
     let encodings = |meta: &FileMeta, column: usize| {
         let builder = ParquetRecordBatchReaderBuilder::try_new(Bytes::from(bytes(&disk, meta))).unwrap();
         builder.metadata().row_group(0).column(column).encodings().collect::<Vec<_>>()
     };
-    assert!(encodings(&cheap, 3).contains(&Encoding::PLAIN));
-    assert!(!encodings(&rich, 3).contains(&Encoding::PLAIN) || encodings(&rich, 3).contains(&Encoding::RLE_DICTIONARY));
-    assert!(encodings(&rich, 4).contains(&Encoding::DELTA_BINARY_PACKED));
+    assert!(encodings(&flushed, 3).contains(&Encoding::PLAIN));
+    assert!(!encodings(&compacted, 3).contains(&Encoding::PLAIN) || encodings(&compacted, 3).contains(&Encoding::RLE_DICTIONARY));
+    assert!(encodings(&compacted, 4).contains(&Encoding::DELTA_BINARY_PACKED));
 }
 
 #[test]
-fn a_shard_that_is_opened_removes_the_folders_of_days_that_have_gone() {
+fn opening_a_shard_removes_empty_day_directories() {
     let dir = tempfile::tempdir().unwrap();
-    let disk = Arc::new(RealDisk);
+    let disk = Arc::new(LocalFileSystem);
     let files = ParquetFiles::new(disk.clone(), dir.path().to_owned(), ReplicaId(1));
-    let meta = write(&files, &random_rows(1, 5, today()), Some(TODAY), Effort::Cheap).unwrap();
+    let meta = write(&files, &random_rows(1, 5, today()), Some(TODAY), EncodingProfile::Fast).unwrap();
     let day = dir.path().join(&meta.path).parent().unwrap().to_owned();
-    let gone = [day.with_file_name("day=2026-11-22"), dir.path().join("parquet/gone/table/late")];
-    gone.iter().for_each(|folder| std::fs::create_dir_all(folder).unwrap());
+    let empty_dirs = [day.with_file_name("day=2026-11-22"), dir.path().join("parquet/gone/table/late")];
+    empty_dirs.iter().for_each(|empty_dir| std::fs::create_dir_all(empty_dir).unwrap());
     let options = ShardOptions {
-        disk,
+        fs: disk,
         dir: dir.path().to_owned(),
         shard: ShardId(1),
         replica: ReplicaId(1),
-        last_rows_bytes: 1 << 20,
-        merge_room: Default::default(),
+        last_cache_bytes: 1 << 20,
+        compaction_budget: Default::default(),
     };
     Shard::open(options).unwrap();
-    assert_eq!(RealDisk.list(&dir.path().join("parquet")).unwrap(), [dir.path().join("parquet/default")]);
-    assert_eq!(RealDisk.list(day.parent().unwrap()).unwrap(), [day]);
+    assert_eq!(LocalFileSystem.list(&dir.path().join("parquet")).unwrap(), [dir.path().join("parquet/default")]);
+    assert_eq!(LocalFileSystem.list(day.parent().unwrap()).unwrap(), [day]);
     assert_eq!(files.list().unwrap(), [meta.path]);
 }

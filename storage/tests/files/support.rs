@@ -1,4 +1,4 @@
-//! Rows as a model keeps them, and the same rows as batches.
+//! Test helpers: a reference model of rows, and conversions to and from record batches.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -15,18 +15,18 @@ use proptest::prelude::*;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use storage::Result;
-use storage::disk::{Disk, FaultyDisk};
+use storage::disk::{FaultInjectionFileSystem, FileSystem};
 use storage::flush::{FlushTable, flush};
 use storage::manifest::FileMeta;
-use storage::parquet_file::{Effort, NewFile, ParquetFiles};
-use storage::scan::{Rows, ScanRequest, arrow_schema};
+use storage::parquet_file::{EncodingProfile, FileSpec, ParquetFiles};
+use storage::scan::{BatchIter, ScanRequest, arrow_schema};
 
 pub(crate) const DIR: &str = "shard";
 pub(crate) const DAY: i64 = Timestamp::DAY;
 /// 2026-11-23.
 pub(crate) const TODAY: i32 = 20_780;
 
-/// The fields of one row; `None` where it has no value.
+/// The fields of one row; `None` is null.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Fields {
     pub(crate) celsius: Option<f64>,
@@ -37,7 +37,7 @@ pub(crate) struct Fields {
 }
 
 impl Fields {
-    /// What stands where `newer` was written over this.
+    /// Applies a later write to this row: its non-null fields win.
     pub(crate) fn overwrite(&mut self, newer: &Fields) {
         let Fields { celsius, steps, total, on, note } = newer.clone();
         self.celsius = celsius.or(self.celsius);
@@ -50,7 +50,7 @@ impl Fields {
 
 /// Device and region.
 pub(crate) type Tags = (Option<String>, Option<String>);
-/// Rows in the order of files: absent tags first.
+/// Rows in file order, with absent tags first.
 pub(crate) type Model = BTreeMap<(Tags, i64), Fields>;
 
 pub(crate) fn table() -> Arc<TableSchema> {
@@ -70,7 +70,7 @@ pub(crate) fn table() -> Arc<TableSchema> {
     Arc::new(table)
 }
 
-/// The rows as one batch in the table's column order.
+/// Converts rows to one batch in the table's column order.
 pub(crate) fn batch<'a>(rows: impl IntoIterator<Item = (&'a (Tags, i64), &'a Fields)>) -> RecordBatch {
     let rows: Vec<_> = rows.into_iter().collect();
     let columns: Vec<ArrayRef> = vec![
@@ -86,7 +86,7 @@ pub(crate) fn batch<'a>(rows: impl IntoIterator<Item = (&'a (Tags, i64), &'a Fie
     RecordBatch::try_new(arrow_schema(&table()), columns).unwrap()
 }
 
-/// The rows in batches of `size`.
+/// Converts rows to batches of `size` rows.
 pub(crate) fn batches(rows: &Model, size: usize) -> Vec<RecordBatch> {
     let all: Vec<_> = rows.iter().collect();
     all.chunks(size.max(1)).map(|chunk| batch(chunk.iter().copied())).collect()
@@ -97,7 +97,8 @@ fn text(column: &ArrayRef, row: usize) -> Option<String> {
     column.is_valid(row).then(|| column.value(row).to_owned())
 }
 
-/// Batches of the table's columns as rows; panics if a row stands twice or out of order.
+/// Converts batches of all the table's columns to rows. Panics if a row is duplicated or out of
+/// order.
 pub(crate) fn rows_of(batches: &[RecordBatch]) -> Model {
     let mut model = Model::new();
     for batch in batches {
@@ -121,92 +122,92 @@ pub(crate) fn rows_of(batches: &[RecordBatch]) -> Model {
     model
 }
 
-/// Random rows: few devices and times, so that writes overlap.
+/// Generates random rows with few distinct devices and timestamps, so that writes overlap.
 pub(crate) fn random_rows(seed: u64, rows: usize, times: RangeInclusive<i64>) -> Model {
-    let mut random = SmallRng::seed_from_u64(seed);
+    let mut rng = SmallRng::seed_from_u64(seed);
     let mut model = Model::new();
     for _ in 0..rows {
-        let device = random.random_bool(0.95).then(|| format!("device-{:03}", random.random_range(0..20)));
-        let region = random.random_bool(0.8).then(|| ["eu", "us", "ap"][random.random_range(0..3)].to_owned());
+        let device = rng.random_bool(0.95).then(|| format!("device-{:03}", rng.random_range(0..20)));
+        let region = rng.random_bool(0.8).then(|| ["eu", "us", "ap"][rng.random_range(0..3)].to_owned());
         let step = ((times.end() - times.start()) / 50).max(1);
-        let time = times.start() + random.random_range(0..=(times.end() - times.start()) / step) * step;
+        let time = times.start() + rng.random_range(0..=(times.end() - times.start()) / step) * step;
         let fields = Fields {
-            celsius: random.random_bool(0.8).then(|| f64::from(random.random_range(-400..400)) / 10.0),
-            steps: random.random_bool(0.8).then(|| random.random_range(-1_000..1_000)),
-            total: random.random_bool(0.5).then(|| random.random()),
-            on: random.random_bool(0.5).then(|| random.random()),
-            note: random.random_bool(0.3).then(|| "é\u{0}x".repeat(random.random_range(0..5))),
+            celsius: rng.random_bool(0.8).then(|| f64::from(rng.random_range(-400..400)) / 10.0),
+            steps: rng.random_bool(0.8).then(|| rng.random_range(-1_000..1_000)),
+            total: rng.random_bool(0.5).then(|| rng.random()),
+            on: rng.random_bool(0.5).then(|| rng.random()),
+            note: rng.random_bool(0.3).then(|| "é\u{0}x".repeat(rng.random_range(0..5))),
         };
         model.insert(((device, region), time), fields);
     }
     model
 }
 
-/// Text that does not get smaller by much.
+/// Generates a string that compresses poorly.
 pub(crate) fn random_text(seed: u64, bytes: usize) -> String {
     const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let mut random = SmallRng::seed_from_u64(seed);
+    let mut rng = SmallRng::seed_from_u64(seed);
     let letters = (0..bytes.div_ceil(10)).flat_map(|_| {
-        let bits: u64 = random.random();
+        let bits: u64 = rng.random();
         (0..10).map(move |i| char::from(LETTERS[(bits >> (6 * i)) as usize % 64]))
     });
     letters.take(bytes).collect()
 }
 
-pub(crate) fn files_on(disk: &FaultyDisk) -> Arc<ParquetFiles> {
+pub(crate) fn files_on(disk: &FaultInjectionFileSystem) -> Arc<ParquetFiles> {
     ParquetFiles::new(Arc::new(disk.clone()), PathBuf::from(DIR), ReplicaId(7))
 }
 
-/// A request for all columns of all rows.
-pub(crate) fn everything() -> ScanRequest {
-    ScanRequest::whole(&table(), 1_000)
+/// Returns a request for all columns of all rows.
+pub(crate) fn full_scan() -> ScanRequest {
+    ScanRequest::full_table(&table(), 1_000)
 }
 
-pub(crate) fn new_file(day: Option<i32>, effort: Effort) -> NewFile {
+pub(crate) fn new_file(day: Option<i32>, effort: EncodingProfile) -> FileSpec {
     let (from, to, range_version) = (LogIndex(0), LogIndex(9), Epoch(1));
-    NewFile { database: "default".into(), table: table(), day, level: 0, from, to, range_version, effort }
+    FileSpec { database: "default".into(), table: table(), day, level: 0, from, to, range_version, profile: effort }
 }
 
 /// Writes the rows as one file.
-pub(crate) fn write(files: &Arc<ParquetFiles>, rows: &Model, day: Option<i32>, effort: Effort) -> Result<FileMeta> {
+pub(crate) fn write(files: &Arc<ParquetFiles>, rows: &Model, day: Option<i32>, effort: EncodingProfile) -> Result<FileMeta> {
     let mut file = files.create(new_file(day, effort))?;
     for batch in batches(rows, 777) {
         file.write(&batch)?;
     }
     let meta = file.finish()?;
-    files.sync_folders([&meta])?;
+    files.sync_dirs([&meta])?;
     Ok(meta)
 }
 
-/// Flushes the rows as entries `span` of the log would have brought them.
-pub(crate) fn flush_rows(files: &Arc<ParquetFiles>, rows: &Model, span: RangeInclusive<u64>) -> Result<Vec<FileMeta>> {
+/// Flushes the rows as if they had been written by the log entries in `log_range`.
+pub(crate) fn flush_rows(files: &Arc<ParquetFiles>, rows: &Model, log_range: RangeInclusive<u64>) -> Result<Vec<FileMeta>> {
     let mut days = BTreeMap::new();
     for (_, time) in rows.keys() {
         *days.entry(Timestamp(*time).day()).or_insert(0) += 1;
     }
-    let rows: Rows = Box::new(batches(rows, 100).into_iter().map(Ok));
+    let rows: BatchIter = Box::new(batches(rows, 100).into_iter().map(Ok));
     let table = FlushTable { database: "default".into(), schema: table(), days, rows };
-    flush(files, (LogIndex(*span.start()), LogIndex(*span.end())), Epoch(1), [Ok(table)])
+    flush(files, (LogIndex(*log_range.start()), LogIndex(*log_range.end())), Epoch(1), [Ok(table)])
 }
 
-/// All rows of a file.
+/// Reads all rows of a file.
 pub(crate) fn read(files: &ParquetFiles, meta: &FileMeta) -> Result<Model> {
-    let batches = files.open(meta)?.scan(&everything())?.collect::<Result<Vec<_>>>()?;
+    let batches = files.open(meta)?.scan(&full_scan())?.collect::<Result<Vec<_>>>()?;
     Ok(rows_of(&batches))
 }
 
-/// What the files say together, in their order of writes.
+/// Reads the files and merges their rows in write order.
 pub(crate) fn read_all<'a>(files: &ParquetFiles, live: impl IntoIterator<Item = &'a FileMeta>) -> Result<Model> {
     let mut live: Vec<&FileMeta> = live.into_iter().collect();
     live.sort_by_key(|f| f.from);
     let mut all = Model::new();
     for meta in live {
-        write_over(&mut all, &read(files, meta)?);
+        apply_writes(&mut all, &read(files, meta)?);
     }
     Ok(all)
 }
 
-pub(crate) fn write_over(rows: &mut Model, newer: &Model) {
+pub(crate) fn apply_writes(rows: &mut Model, newer: &Model) {
     for (key, fields) in newer {
         rows.entry(key.clone()).or_default().overwrite(fields);
     }
@@ -216,17 +217,17 @@ pub(crate) fn key_of(tags: &Tags) -> Vec<u8> {
     SeriesKey::new([tags.0.as_deref(), tags.1.as_deref()]).as_bytes().to_vec()
 }
 
-/// Every file on the disk that is no folder's name.
-pub(crate) fn names(disk: &FaultyDisk) -> Vec<String> {
+/// Returns the paths of all regular files on the disk.
+pub(crate) fn file_paths(disk: &FaultInjectionFileSystem) -> Vec<String> {
     disk.files().into_iter().map(|(path, _)| path.display().to_string()).collect()
 }
 
-/// The bytes of a file on the disk.
-pub(crate) fn bytes(disk: &FaultyDisk, meta: &FileMeta) -> Vec<u8> {
-    (disk as &dyn Disk).read(&Path::new(DIR).join(&meta.path)).unwrap()
+/// Returns the contents of a file.
+pub(crate) fn bytes(disk: &FaultInjectionFileSystem, meta: &FileMeta) -> Vec<u8> {
+    (disk as &dyn FileSystem).read(&Path::new(DIR).join(&meta.path)).unwrap()
 }
 
-/// Few rows with every kind of value, on one day.
+/// Generates a small set of rows of one day, with every value type.
 pub(crate) fn any_rows() -> impl Strategy<Value = Model> {
     (any::<u64>(), 1..300usize).prop_map(|(seed, rows)| random_rows(seed, rows, today()))
 }

@@ -1,7 +1,8 @@
-//! What a log holds after everything that can happen to it: cuts, rot, lost power, failing and full disks, random work.
+//! WAL recovery tests: torn writes, bit rot, power loss, I/O errors, full disks and random
+//! workloads.
 //!
-//! The model is a vector of records. Whatever was synced must be there; whatever was only appended may be there, as a
-//! prefix; nothing else ever.
+//! The model is a vector of records. Every synced record must be recovered. A prefix of the
+//! unsynced records may be recovered. Nothing else may be.
 
 mod changes;
 mod damage;
@@ -19,32 +20,33 @@ use model::{LogIndex, Term};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use storage::Error;
-use storage::disk::{Disk, FaultyDisk, RealDisk};
-use storage::wal::{NewRecord, Opened, Record, Synced, Syncer, Wal, WalOptions, survey};
+use storage::disk::{FaultInjectionFileSystem, FileSystem, LocalFileSystem};
+use storage::wal::{NewRecord, Record, RecoveryInfo, SyncReceipt, Syncer, Wal, WalOptions, inspect};
 
 const DIR: &str = "shard-0/log";
-/// Large enough for its header and some records, small enough that every test rolls over.
-const FIRST_SEGMENT: u64 = 8 * 1024;
+/// Large enough for the header and a few records, small enough that every test rolls over to a new
+/// segment.
+const FIRST_SEGMENT_BYTES: u64 = 8 * 1024;
 
-fn options(disk: &FaultyDisk) -> WalOptions {
+fn options(disk: &FaultInjectionFileSystem) -> WalOptions {
     WalOptions {
-        disk: Arc::new(disk.clone()),
+        fs: Arc::new(disk.clone()),
         syncer: Syncer::inline(),
         dir: PathBuf::from(DIR),
-        first_segment_bytes: FIRST_SEGMENT,
-        max_segment_bytes: 2 * FIRST_SEGMENT,
+        first_segment_bytes: FIRST_SEGMENT_BYTES,
+        max_segment_bytes: 2 * FIRST_SEGMENT_BYTES,
     }
 }
 
-fn open(disk: &FaultyDisk) -> storage::Result<(Wal, Opened)> {
+fn open(disk: &FaultInjectionFileSystem) -> storage::Result<(Wal, RecoveryInfo)> {
     Wal::open(options(disk))
 }
 
-/// A payload that says which record it is and in which life it was written.
-fn payload(life: u64, index: u64, len: usize) -> Vec<u8> {
-    let mut bytes = format!("life {life} record {index} ").into_bytes();
-    let mut random = SmallRng::seed_from_u64(life << 32 | index);
-    bytes.extend((0..len).map(|_| random.random::<u8>()));
+/// Returns a payload that identifies its record index and generation.
+fn payload(generation: u64, index: u64, len: usize) -> Vec<u8> {
+    let mut bytes = format!("life {generation} record {index} ").into_bytes();
+    let mut rng = SmallRng::seed_from_u64(generation << 32 | index);
+    bytes.extend((0..len).map(|_| rng.random::<u8>()));
     bytes
 }
 
@@ -52,17 +54,17 @@ fn record(term: u64, index: u64, payload: Vec<u8>) -> Record {
     Record { kind: 1, term: Term(term), index: LogIndex(index), payload: Bytes::from(payload) }
 }
 
-fn append(wal: &mut Wal, records: &[Record]) -> storage::Result<storage::wal::Appended> {
+fn append(wal: &mut Wal, records: &[Record]) -> storage::Result<storage::wal::AppendReceipt> {
     let new: Vec<NewRecord<'_>> =
         records.iter().map(|r| NewRecord { kind: r.kind, term: r.term, index: r.index, payload: &r.payload }).collect();
     wal.append(&new)
 }
 
-/// Syncs and waits for the answer.
-fn sync(wal: &Wal, upto: storage::wal::Appended) -> Result<Synced, Arc<Error>> {
-    let (answer, answered) = mpsc::sync_channel(1);
-    wal.sync_then(upto, Box::new(move |result| answer.send(result).unwrap()));
-    answered.recv().unwrap()
+/// Syncs and waits for completion.
+fn sync(wal: &Wal, up_to: storage::wal::AppendReceipt) -> Result<SyncReceipt, Arc<Error>> {
+    let (tx, rx) = mpsc::sync_channel(1);
+    wal.sync_async(up_to, Box::new(move |result| tx.send(result).unwrap()));
+    rx.recv().unwrap()
 }
 
 fn append_synced(wal: &mut Wal, records: &[Record]) {
@@ -70,14 +72,14 @@ fn append_synced(wal: &mut Wal, records: &[Record]) {
     assert_eq!(sync(wal, appended).unwrap().last(), records.last().unwrap().index);
 }
 
-fn all(wal: &Wal, opened: &Opened) -> Vec<Record> {
+fn read_all(wal: &Wal, opened: &RecoveryInfo) -> Vec<Record> {
     match opened.first {
         None => Vec::new(),
         Some((_, first)) => wal.reader().read(first, LogIndex(u64::MAX), usize::MAX).unwrap(),
     }
 }
 
-fn segments(disk: &FaultyDisk) -> Vec<PathBuf> {
+fn segments(disk: &FaultInjectionFileSystem) -> Vec<PathBuf> {
     disk.files().into_iter().map(|(path, _)| path).filter(|path| path.extension().is_some_and(|e| e == "wal")).collect()
 }
 

@@ -1,9 +1,9 @@
-//! Syncing threads and readers at work beside the owner of a log.
+//! Sync threads and readers running concurrently with the WAL writer.
 
 use super::*;
 
 #[test]
-fn on_the_real_disk_threads_sync_many_logs_together_and_readers_read_beside_them() {
+fn shared_syncer_serves_several_wals_with_readers_on_the_local_file_system() {
     let dir = tempfile::tempdir().unwrap();
     let syncer = Syncer::start();
     std::thread::scope(|scope| {
@@ -11,7 +11,7 @@ fn on_the_real_disk_threads_sync_many_logs_together_and_readers_read_beside_them
             let (syncer, dir) = (syncer.clone(), dir.path().join(format!("shard-{shard}")));
             scope.spawn(move || {
                 let options = || WalOptions {
-                    disk: Arc::new(RealDisk),
+                    fs: Arc::new(LocalFileSystem),
                     syncer: syncer.clone(),
                     dir: dir.clone(),
                     first_segment_bytes: 64 * 1024,
@@ -30,9 +30,9 @@ fn on_the_real_disk_threads_sync_many_logs_together_and_readers_read_beside_them
                 }
                 drop(wal);
                 let (wal, opened) = Wal::open(options()).unwrap();
-                let found = all(&wal, &opened);
+                let recovered = read_all(&wal, &opened);
                 assert!(opened.first.unwrap().1 <= LogIndex(200));
-                assert_eq!(found, written[written.len() - found.len()..]);
+                assert_eq!(recovered, written[written.len() - recovered.len()..]);
             });
         }
     });
@@ -40,10 +40,10 @@ fn on_the_real_disk_threads_sync_many_logs_together_and_readers_read_beside_them
 }
 
 #[test]
-fn a_reader_beside_a_truncating_owner_sees_old_or_new_records_and_no_damage() {
+fn reader_concurrent_with_truncation_sees_old_or_new_records_and_no_corruption() {
     let dir = tempfile::tempdir().unwrap();
     let (mut wal, _) = Wal::open(WalOptions {
-        disk: Arc::new(RealDisk),
+        fs: Arc::new(LocalFileSystem),
         syncer: Syncer::inline(),
         dir: dir.path().join("log"),
         first_segment_bytes: 64 * 1024,
@@ -57,14 +57,14 @@ fn a_reader_beside_a_truncating_owner_sees_old_or_new_records_and_no_damage() {
         scope.spawn(|| {
             while !stop.load(std::sync::atomic::Ordering::Relaxed) {
                 for r in reader.read(LogIndex(0), LogIndex(1000), usize::MAX).unwrap() {
-                    let life = if r.index.0 < 20 { 0 } else { r.term.0 - 1 };
-                    assert_eq!(r.payload, payload(life, r.index.0, 500), "record {}", r.index);
+                    let generation = if r.index.0 < 20 { 0 } else { r.term.0 - 1 };
+                    assert_eq!(r.payload, payload(generation, r.index.0, 500), "record {}", r.index);
                 }
             }
         });
-        for life in 1..60 {
+        for generation in 1..60 {
             wal.truncate(LogIndex(20)).unwrap();
-            let newer: Vec<Record> = (20..60).map(|i| record(life + 1, i, payload(life, i, 500))).collect();
+            let newer: Vec<Record> = (20..60).map(|i| record(generation + 1, i, payload(generation, i, 500))).collect();
             append_synced(&mut wal, &newer);
         }
         stop.store(true, std::sync::atomic::Ordering::Relaxed);

@@ -1,4 +1,5 @@
-//! Upkeep by a catalog that is older than the rows: it waits, and drops nothing.
+//! Flush and compaction with a catalog that is older than the rows. They wait for a newer one and
+//! drop no data.
 
 use std::sync::Arc;
 
@@ -6,14 +7,14 @@ use model::schema::{MAX_TABLES_PER_DATABASE, NewColumn};
 use model::{
     Catalog, ColumnType, DatabaseSchema, Epoch, FieldColumn, LogIndex, PointBatch, SeriesKey, TableId, TableSchema, Term, Timestamp, Values,
 };
-use storage::disk::FaultyDisk;
+use storage::disk::FaultInjectionFileSystem;
 use storage::entry::{MAX_ENTRY_BYTES, RetryWindow};
-use storage::{Entry, WritePart};
+use storage::{Entry, ShardWrite};
 
-use crate::support::{DATABASE, EAGER, Rows, apply, catalog, open_on, read, rows, write, write_over};
+use crate::support::{DATABASE, FULL, Rows, apply, apply_writes, catalog, open_on, read, rows, write};
 
-/// The catalog as it was before the watch was known and before the phone had its second field.
-fn older() -> Catalog {
+/// Returns the catalog from before the `watch` table and the second field of `phone` were added.
+fn stale_catalog() -> Catalog {
     let mut catalog = catalog();
     let mut database = DatabaseSchema::clone(catalog.database("fleet").unwrap());
     database.tables.remove("watch");
@@ -28,12 +29,12 @@ fn older() -> Catalog {
 }
 
 #[test]
-fn rows_of_a_table_that_the_catalog_does_not_know_yet_are_not_flushed_away() {
-    let shard = open_on(&FaultyDisk::new(1), 1).unwrap();
+fn flush_does_not_drop_rows_of_a_table_newer_than_the_catalog() {
+    let shard = open_on(&FaultInjectionFileSystem::new(1), 1).unwrap();
     let (phone, watch) = (rows("p", 0..10, 1), rows("w", 0..10, 2));
     apply(&shard, 1, &write(1, 2, &watch));
     apply(&shard, 2, &Entry::Seal);
-    assert!(matches!(shard.flush(&older()), Err(storage::Error::StaleSchema { .. })));
+    assert!(matches!(shard.flush(&stale_catalog()), Err(storage::Error::StaleSchema { .. })));
     apply(&shard, 3, &write(2, 1, &phone));
     apply(&shard, 4, &Entry::Seal);
     let mut index = 5;
@@ -46,21 +47,21 @@ fn rows_of_a_table_that_the_catalog_does_not_know_yet_are_not_flushed_away() {
 }
 
 #[test]
-fn files_with_columns_that_the_catalog_does_not_know_yet_are_not_merged() {
-    let shard = open_on(&FaultyDisk::new(2), 1).unwrap();
+fn files_with_columns_newer_than_the_catalog_are_not_compacted() {
+    let shard = open_on(&FaultInjectionFileSystem::new(2), 1).unwrap();
     let mut all = Rows::new();
     for round in 0..3 {
-        let some = rows("p", round..round + 10, round);
-        write_over(&mut all, &some);
-        apply(&shard, round as u64 * 3 + 1, &write(round as u64, 1, &some));
+        let written = rows("p", round..round + 10, round);
+        apply_writes(&mut all, &written);
+        apply(&shard, round as u64 * 3 + 1, &write(round as u64, 1, &written));
         apply(&shard, round as u64 * 3 + 2, &Entry::Seal);
-        let edit = shard.flush(&catalog()).unwrap().expect("it is sealed");
+        let edit = shard.flush(&catalog()).unwrap().expect("a memtable is sealed");
         apply(&shard, round as u64 * 3 + 3, &Entry::Manifest(edit));
     }
-    assert!(shard.compact(&older(), None, EAGER).unwrap().is_none());
+    assert!(shard.compact(&stale_catalog(), None, FULL).unwrap().is_none());
     assert_eq!(read(&shard.view(), 1), all);
     let mut index = 20;
-    while let Some(edit) = shard.compact(&catalog(), None, EAGER).unwrap() {
+    while let Some(edit) = shard.compact(&catalog(), None, FULL).unwrap() {
         apply(&shard, index, &Entry::Manifest(edit));
         index += 1;
     }
@@ -69,27 +70,27 @@ fn files_with_columns_that_the_catalog_does_not_know_yet_are_not_merged() {
 }
 
 #[test]
-fn rows_of_a_table_that_was_dropped_leave_with_the_flush() {
-    let shard = open_on(&FaultyDisk::new(3), 1).unwrap();
+fn flush_discards_rows_of_a_dropped_table() {
+    let shard = open_on(&FaultInjectionFileSystem::new(3), 1).unwrap();
     apply(&shard, 1, &write(1, 2, &rows("w", 0..10, 2)));
     apply(&shard, 2, &Entry::Seal);
-    let dropped = Catalog { next_table: 100, ..older() };
-    let edit = shard.flush(&dropped).unwrap().expect("it is sealed");
+    let dropped = Catalog { next_table: 100, ..stale_catalog() };
+    let edit = shard.flush(&dropped).unwrap().expect("a memtable is sealed");
     assert!(edit.files().is_empty());
 }
 
 #[test]
-fn tags_of_a_megabyte_do_not_make_manifests_of_megabytes() {
-    let shard = open_on(&FaultyDisk::new(4), 1).unwrap();
+fn large_tags_do_not_inflate_the_manifest() {
+    let shard = open_on(&FaultInjectionFileSystem::new(4), 1).unwrap();
     let mut all = Rows::new();
     for round in 0..4 {
         let device = format!("{round}{}", "x".repeat(900_000));
-        let some = rows(&device, 0..2, round);
-        all.extend(some.clone());
-        apply(&shard, round as u64 + 1, &write(round as u64, 1, &some));
+        let written = rows(&device, 0..2, round);
+        all.extend(written.clone());
+        apply(&shard, round as u64 + 1, &write(round as u64, 1, &written));
     }
     apply(&shard, 5, &Entry::Seal);
-    let edit = shard.flush(&catalog()).unwrap().expect("it is sealed");
+    let edit = shard.flush(&catalog()).unwrap().expect("a memtable is sealed");
     assert!(!edit.files().is_empty());
     let entry = Entry::Manifest(edit);
     let mut bytes = Vec::new();
@@ -99,7 +100,8 @@ fn tags_of_a_megabyte_do_not_make_manifests_of_megabytes() {
     assert_eq!(read(&shard.view(), 1), all);
 }
 
-/// So many tables of one database, with long names, and a row of a long key for each.
+/// Returns a catalog of `tables` tables with long names, and for each a batch of one row with a
+/// long key.
 fn many_tables(tables: u32) -> (Catalog, Vec<PointBatch>) {
     let mut catalog = catalog();
     let mut database = DatabaseSchema::clone(catalog.database("fleet").unwrap());
@@ -126,10 +128,10 @@ fn many_tables(tables: u32) -> (Catalog, Vec<PointBatch>) {
 }
 
 fn write_all(sequence: u64, batches: &[PointBatch]) -> Entry {
-    Entry::Write(vec![WritePart {
-        origin: 5,
+    Entry::Write(vec![ShardWrite {
+        producer_id: 5,
         sequence,
-        arrived: Timestamp(0),
+        arrived_at: Timestamp(0),
         range_version: Epoch(1),
         retry_window: RetryWindow::Recent,
         batches: batches.to_vec(),
@@ -137,31 +139,31 @@ fn write_all(sequence: u64, batches: &[PointBatch]) -> Entry {
 }
 
 #[test]
-fn a_memtable_of_very_many_tables_asks_to_be_sealed() {
-    let shard = open_on(&FaultyDisk::new(3), 1).unwrap();
+fn memtable_with_too_many_tables_requests_a_seal() {
+    let shard = open_on(&FaultInjectionFileSystem::new(3), 1).unwrap();
     let (_, batches) = many_tables(MAX_TABLES_PER_DATABASE as u32);
     let (last, rest) = batches.split_last().unwrap();
     apply(&shard, 1, &write_all(1, rest));
     apply(&shard, 2, &write_all(2, rest));
-    assert!(!shard.wants_seal(u64::MAX));
+    assert!(!shard.should_seal(u64::MAX));
     apply(&shard, 3, &write_all(3, std::slice::from_ref(last)));
-    assert!(shard.wants_seal(u64::MAX));
+    assert!(shard.should_seal(u64::MAX));
     apply(&shard, 4, &Entry::Seal);
-    assert!(!shard.wants_seal(u64::MAX));
+    assert!(!shard.should_seal(u64::MAX));
 }
 
 #[test]
-fn a_flush_of_many_tables_is_applied_as_the_log_gives_it_back() {
+fn flush_edit_of_many_tables_round_trips_through_the_log() {
     const TABLES: usize = 700;
-    let shard = open_on(&FaultyDisk::new(3), 1).unwrap();
+    let shard = open_on(&FaultInjectionFileSystem::new(3), 1).unwrap();
     let (catalog, batches) = many_tables(TABLES as u32);
     apply(&shard, 1, &write_all(1, &batches));
     apply(&shard, 2, &Entry::Seal);
-    let edit = shard.flush(&catalog).unwrap().expect("it is sealed");
+    let edit = shard.flush(&catalog).unwrap().expect("a memtable is sealed");
     let json = serde_json::to_vec(&edit).unwrap().len();
     let mut bytes = Vec::new();
     Entry::Manifest(edit).encode(&mut bytes);
-    assert!(json > MAX_ENTRY_BYTES, "{json} bytes are no more than an entry of writes has");
+    assert!(json > MAX_ENTRY_BYTES, "{json} bytes do not exceed the size limit of a write entry");
     apply(&shard, 3, &Entry::decode(&bytes.into()).unwrap());
     assert!(!shard.has_unflushed(None));
     assert_eq!(shard.files().len(), TABLES);

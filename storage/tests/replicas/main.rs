@@ -1,4 +1,5 @@
-//! Several replicas of one shard that apply the same log, while files travel between them or do not.
+//! Tests with several replicas of one shard that apply the same log, with and without file
+//! transfers between them.
 
 mod adopt;
 mod catalogs;

@@ -1,20 +1,23 @@
-//! Three replicas, one log, and chance: files get lost on their way, replicas restart, lose power, fall back, are replaced.
+//! Randomized test of three replicas that share one log. File transfers fail, and replicas restart,
+//! lose power, fall behind and are replaced.
 //!
-//! Whatever happens, each shows exactly the rows of the entries that it has applied, each entry has one outcome, and once
-//! all have caught up they hold the same state byte for byte.
+//! Invariants: each replica returns exactly the rows of the entries that it has applied, each entry
+//! has the same outcome on every replica, and once all have caught up their states are
+//! byte-for-byte identical.
 //!
-//! A failure prints its seed: `ALLUVIUM_SEED=… cargo test -p storage --test replicas random` runs that case alone.
+//! A failure prints its seed. `ALLUVIUM_SEED=… cargo test -p storage --test replicas random` runs
+//! only that case.
 
 use std::io::ErrorKind;
 
 use model::{TableId, Timestamp};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
-use storage::compaction::Eagerness;
-use storage::disk::FaultyDisk;
+use storage::compaction::CompactionMode;
+use storage::disk::FaultInjectionFileSystem;
 use storage::manifest::{FileMeta, ManifestEdit};
-use storage::shard::Adopted;
-use storage::{Entry, Outcome, Shard, Snapshot, View};
+use storage::shard::CatchUpResult;
+use storage::{ApplyOutcome, Entry, ReadView, Shard, Snapshot};
 
 use crate::support::*;
 
@@ -23,58 +26,59 @@ const STEPS: usize = 150;
 
 struct Replica {
     id: u128,
-    disk: FaultyDisk,
+    disk: FaultInjectionFileSystem,
     shard: Shard,
-    /// The next entry to apply.
+    /// Index of the next entry to apply.
     next: u64,
-    /// Entries below this may have had their effect on this disk before: only then is an edit's outcome not the first one.
-    replay: u64,
-    /// Views, with the rows that they showed.
-    held: Vec<(View, Tables)>,
+    /// Entries below this index may already have taken effect on this disk. Only for those may the
+    /// outcome of a manifest edit differ from its first outcome.
+    replay_end: u64,
+    /// Open read views, each with its expected rows.
+    open_views: Vec<(ReadView, Tables)>,
 }
 
 impl Replica {
-    fn new(id: u128, disk: FaultyDisk, replay: u64) -> Replica {
+    fn new(id: u128, disk: FaultInjectionFileSystem, replay_end: u64) -> Replica {
         let shard = open_on(&disk, id).unwrap();
         let next = shard.flushed().0.map_or(0, |(_, index)| index.0 + 1);
-        Replica { id, disk, shard, next, replay, held: Vec::new() }
+        Replica { id, disk, shard, next, replay_end, open_views: Vec::new() }
     }
 
-    fn is_sound(&self) -> bool {
-        self.next >= self.replay && self.shard.stats().behind == 0
+    fn is_caught_up(&self) -> bool {
+        self.next >= self.replay_end && self.shard.stats().edits_behind == 0
     }
 }
 
-struct World {
+struct Harness {
     rng: StdRng,
     replicas: Vec<Replica>,
     log: Vec<Entry>,
-    /// Outcomes of each entry, by whoever applied it first.
-    outcomes: Vec<Option<Vec<Outcome>>>,
-    /// Rows before each entry, and at the end.
+    /// The outcomes of each entry, recorded by the first replica that applied it.
+    outcomes: Vec<Option<Vec<ApplyOutcome>>>,
+    /// The expected rows before each entry, and after the last.
     tables: Vec<Tables>,
     cutoff: i64,
     sequence: u64,
-    /// Of the tables that were not dropped.
+    /// Lowest id of a table that has not been dropped.
     first_table: u32,
     next_id: u128,
-    counts: Counts,
+    counts: Coverage,
 }
 
-/// What was met on the way, so that the test knows that it tests something.
+/// Counts of the scenarios that were exercised, to check that the test covers them.
 #[derive(Debug, Default)]
-struct Counts {
+struct Coverage {
     behind: u64,
-    adopted: u64,
+    caught_up: u64,
     installed: u64,
     compacted: u64,
-    in_pieces: u64,
+    chunked: u64,
 }
 
-impl World {
-    fn new(seed: u64) -> World {
-        let replicas = (1..=3).map(|id| Replica::new(id, FaultyDisk::new(seed * 100 + id as u64), 0)).collect();
-        World {
+impl Harness {
+    fn new(seed: u64) -> Harness {
+        let replicas = (1..=3).map(|id| Replica::new(id, FaultInjectionFileSystem::new(seed * 100 + id as u64), 0)).collect();
+        Harness {
             rng: StdRng::seed_from_u64(seed),
             replicas,
             log: Vec::new(),
@@ -84,7 +88,7 @@ impl World {
             sequence: 0,
             first_table: 1,
             next_id: 4,
-            counts: Counts::default(),
+            counts: Coverage::default(),
         }
     }
 
@@ -92,7 +96,7 @@ impl World {
         self.rng.random_range(0..self.replicas.len())
     }
 
-    /// Adds an entry to the log, with what it does to the rows.
+    /// Appends an entry to the log and records its effect on the expected rows.
     fn propose(&mut self, entry: Entry, effect: impl FnOnce(&mut Tables)) {
         let mut tables = self.tables.last().unwrap().clone();
         effect(&mut tables);
@@ -115,47 +119,49 @@ impl World {
     fn write(&mut self) {
         let (table, rows) = self.any_rows();
         self.sequence += 1;
-        self.propose(write(self.sequence, table, &rows), |tables| write_over(tables.entry(table).or_default(), &rows));
+        self.propose(write(self.sequence, table, &rows), |tables| apply_writes(tables.entry(table).or_default(), &rows));
     }
 
-    /// A part comes in pieces, and something may come between them. Then, or by chance, it comes again.
-    fn write_in_pieces(&mut self) {
+    /// Proposes a chunked write, possibly with other entries between its chunks, and randomly
+    /// retries it.
+    fn write_chunked(&mut self) {
         let points: Vec<(u32, Rows)> = (0..self.rng.random_range(2..5)).map(|_| self.any_rows()).collect();
         self.sequence += 1;
-        let (pieces, mut stored) = (pieces(self.sequence, &points), false);
+        let (chunks, mut stored) = (chunked_write(self.sequence, &points), false);
         for _ in 0..self.rng.random_range(1..4) {
-            let mut follow = true;
-            for (number, piece) in pieces.iter().enumerate() {
+            let mut is_contiguous = true;
+            for (chunk_index, chunk) in chunks.iter().enumerate() {
                 let first_table = self.first_table;
                 match self.rng.random_range(0..20) {
                     0 => self.write(),
                     1 => {
                         self.propose(Entry::Seal, |_| ());
-                        follow &= number == 0;
+                        is_contiguous &= chunk_index == 0;
                     }
                     2 => self.drop_table(),
                     3 => self.restart(),
                     4 => self.apply_some(),
-                    // Its leader has gone.
+                    // The leader failed mid-write.
                     5 => return,
                     _ => {}
                 }
-                follow &= number == 0 || self.first_table == first_table;
-                let is_whole = follow && number + 1 == pieces.len() && points.iter().all(|(table, _)| *table >= self.first_table);
-                let stores = is_whole && !stored;
+                is_contiguous &= chunk_index == 0 || self.first_table == first_table;
+                let is_complete =
+                    is_contiguous && chunk_index + 1 == chunks.len() && points.iter().all(|(table, _)| *table >= self.first_table);
+                let stores = is_complete && !stored;
                 stored |= stores;
-                self.counts.in_pieces += u64::from(stores);
-                self.propose(piece.clone(), |tables| {
+                self.counts.chunked += u64::from(stores);
+                self.propose(chunk.clone(), |tables| {
                     if stores {
-                        points.iter().for_each(|(table, rows)| write_over(tables.entry(*table).or_default(), rows));
+                        points.iter().for_each(|(table, rows)| apply_writes(tables.entry(*table).or_default(), rows));
                     }
                 });
             }
         }
     }
 
-    /// An old write comes again: it is known, and nothing changes.
-    fn repeat(&mut self) {
+    /// Retries an earlier write. It is deduplicated and changes nothing.
+    fn retry_write(&mut self) {
         let writes: Vec<Entry> = self.log.iter().filter(|entry| matches!(entry, Entry::Write(_))).cloned().collect();
         if !writes.is_empty() {
             let n = self.rng.random_range(0..writes.len());
@@ -163,13 +169,13 @@ impl World {
         }
     }
 
-    fn retain(&mut self) {
+    fn apply_retention(&mut self) {
         self.cutoff = self.cutoff.max(START + self.rng.random_range(0..40) * HOUR);
         let entry = Entry::Retention { database: DATABASE, cutoff: Timestamp(self.cutoff) };
         self.propose(entry, |_| ());
     }
 
-    /// A table goes, or two at once, and who has not heard of it writes to the first.
+    /// Drops one or two tables, then proposes a stale write to the first.
     fn drop_table(&mut self) {
         let table = self.first_table;
         let after = table + self.rng.random_range(1..=2);
@@ -183,65 +189,65 @@ impl World {
         self.propose(write(self.sequence, table, &rows), |_| ());
     }
 
-    /// Applies up to `end` on one replica and compares outcomes.
-    fn apply_until(&mut self, who: usize, end: u64) {
-        let replica = &mut self.replicas[who];
+    /// Applies entries up to `end` on one replica and compares their outcomes.
+    fn apply_until(&mut self, replica_index: usize, end: u64) {
+        let replica = &mut self.replicas[replica_index];
         while replica.next < end {
             let index = replica.next;
             let entry = &self.log[index as usize];
-            let behind = replica.shard.stats().behind;
+            let behind = replica.shard.stats().edits_behind;
             let outcome = apply(&replica.shard, index, entry);
-            self.counts.behind += u64::from(behind == 0 && replica.shard.stats().behind > 0);
+            self.counts.behind += u64::from(behind == 0 && replica.shard.stats().edits_behind > 0);
             replica.next += 1;
             let first = self.outcomes[index as usize].get_or_insert_with(|| outcome.clone());
-            let replayed = index < replica.replay && matches!(entry, Entry::Manifest(_));
+            let replayed = index < replica.replay_end && matches!(entry, Entry::Manifest(_));
             assert!(replayed || outcome == *first, "entry {index} on replica {}: {outcome:?}, was {first:?}: {entry:?}", replica.id);
         }
     }
 
     fn apply_some(&mut self) {
-        let who = self.any_replica();
-        let next = self.replicas[who].next;
+        let replica_index = self.any_replica();
+        let next = self.replicas[replica_index].next;
         let end = self.rng.random_range(next..=self.log.len() as u64);
-        self.apply_until(who, end);
+        self.apply_until(replica_index, end);
     }
 
-    fn apply_all(&mut self, who: usize) {
-        self.apply_until(who, self.log.len() as u64);
+    fn apply_all(&mut self, replica_index: usize) {
+        self.apply_until(replica_index, self.log.len() as u64);
     }
 
-    /// Sends a file, or something goes wrong on the way.
+    /// Sends a file, sometimes injecting a failure. Returns whether it arrived.
     fn send(&mut self, from: usize, to: usize, file: &FileMeta) -> bool {
         let (sender, receiver) = (&self.replicas[from].shard, &self.replicas[to]);
         match self.rng.random_range(0..10) {
             0 => {
-                // It breaks off.
-                if let Ok(sent) = sender.open_file(&file.path) {
-                    let mut half = receiver.shard.receive_file(file).unwrap();
-                    half.write(&sent.read(0, self.rng.random_range(0..file.bytes as usize)).unwrap()).unwrap();
+                // The transfer is interrupted.
+                if let Ok(sent) = sender.open_for_sending(&file.path) {
+                    let mut partial = receiver.shard.receive_file(file).unwrap();
+                    partial.write(&sent.read(0, self.rng.random_range(0..file.bytes as usize)).unwrap()).unwrap();
                 }
                 false
             }
             1 => {
                 receiver.disk.fail_once(self.rng.random_range(1..12), ErrorKind::Other);
                 let sent = send(sender, &receiver.shard, file).is_ok();
-                receiver.disk.heal();
+                receiver.disk.clear_faults();
                 sent
             }
             _ => send(sender, &receiver.shard, file).is_ok(),
         }
     }
 
-    fn propose_edit(&mut self, who: usize, edit: ManifestEdit) {
-        let reached = self.rng.random_bool(0.7);
+    fn propose_edit(&mut self, replica_index: usize, edit: ManifestEdit) {
+        let replicate_to_all = self.rng.random_bool(0.7);
         for to in 0..self.replicas.len() {
-            if to != who && (reached || self.rng.random_bool(0.3)) {
+            if to != replica_index && (replicate_to_all || self.rng.random_bool(0.3)) {
                 for file in self.replicas[to].shard.missing_files(edit.files()) {
-                    self.send(who, to, &file);
+                    self.send(replica_index, to, &file);
                 }
             }
         }
-        // Sometimes it gets lost, sometimes other entries come between, sometimes it comes twice.
+        // The edit may be lost, preceded by other entries, or proposed twice.
         if self.rng.random_bool(0.9) {
             match self.rng.random_range(0..12) {
                 0 => self.write(),
@@ -255,98 +261,100 @@ impl World {
     }
 
     fn flush(&mut self) {
-        let who = self.any_replica();
+        let replica_index = self.any_replica();
         if self.rng.random_bool(0.7) {
             self.propose(Entry::Seal, |_| ());
         }
-        self.apply_all(who);
-        match self.replicas[who].shard.flush(&catalog()) {
-            Ok(Some(edit)) => self.propose_edit(who, edit),
+        self.apply_all(replica_index);
+        match self.replicas[replica_index].shard.flush(&catalog()) {
+            Ok(Some(edit)) => self.propose_edit(replica_index, edit),
             Ok(None) => {}
-            Err(error) => assert!(self.replicas[who].shard.stats().behind > 0, "{error}"),
+            Err(error) => assert!(self.replicas[replica_index].shard.stats().edits_behind > 0, "{error}"),
         }
     }
 
     fn compact(&mut self) {
-        let who = self.any_replica();
-        self.apply_all(who);
-        let eagerness = if self.rng.random_bool(0.7) { EAGER } else { Eagerness::WhenItPays };
-        match self.replicas[who].shard.compact(&catalog(), None, eagerness) {
+        let replica_index = self.any_replica();
+        self.apply_all(replica_index);
+        let mode = if self.rng.random_bool(0.7) { FULL } else { CompactionMode::Incremental };
+        match self.replicas[replica_index].shard.compact(&catalog(), None, mode) {
             Ok(Some(edit)) => {
                 self.counts.compacted += 1;
-                self.propose_edit(who, edit);
+                self.propose_edit(replica_index, edit);
             }
             Ok(None) => {}
-            Err(error) => assert!(self.replicas[who].shard.stats().behind > 0, "{error}"),
+            Err(error) => assert!(self.replicas[replica_index].shard.stats().edits_behind > 0, "{error}"),
         }
     }
 
-    /// The process ends, or the machine, perhaps in the middle of something; it starts again.
+    /// Restarts a replica after a kill or a power loss, possibly in the middle of an operation.
     fn restart(&mut self) {
-        let who = self.any_replica();
+        let replica_index = self.any_replica();
         if self.rng.random_bool(0.3) {
-            self.replicas[who].disk.fail_from(self.rng.random_range(1..30), ErrorKind::Other);
-            let end = self.rng.random_range(self.replicas[who].next..=self.log.len() as u64);
-            self.apply_until(who, end);
+            self.replicas[replica_index].disk.fail_from(self.rng.random_range(1..30), ErrorKind::Other);
+            let end = self.rng.random_range(self.replicas[replica_index].next..=self.log.len() as u64);
+            self.apply_until(replica_index, end);
         }
-        let replica = &mut self.replicas[who];
+        let replica = &mut self.replicas[replica_index];
         let disk = match self.rng.random_bool(0.5) {
             true => replica.disk.power_loss(self.rng.random()),
             false => replica.disk.kill(),
         };
-        *replica = Replica::new(replica.id, disk, replica.next.max(replica.replay));
+        *replica = Replica::new(replica.id, disk, replica.next.max(replica.replay_end));
     }
 
-    /// A replica that is behind asks another one for what it lacks.
-    fn adopt(&mut self) {
-        let who = self.any_replica();
-        if self.replicas[who].shard.stats().behind == 0 && self.rng.random_bool(0.9) {
+    /// Lets a lagging replica fetch its missing files from another replica.
+    fn catch_up(&mut self) {
+        let replica_index = self.any_replica();
+        if self.replicas[replica_index].shard.stats().edits_behind == 0 && self.rng.random_bool(0.9) {
             return;
         }
         let from = self.any_replica();
         let snapshot = self.replicas[from].shard.snapshot().unwrap();
-        for file in self.replicas[who].shard.missing_files(snapshot.files()) {
-            self.send(from, who, &file);
+        for file in self.replicas[replica_index].shard.missing_files(snapshot.files()) {
+            self.send(from, replica_index, &file);
         }
-        if let Ok(Adopted::Lacks(files)) = self.replicas[who].shard.adopt(snapshot.clone()) {
+        if let Ok(CatchUpResult::MissingFiles(files)) = self.replicas[replica_index].shard.catch_up_from_snapshot(snapshot.clone()) {
             for file in files {
                 let from = self.any_replica();
-                self.send(from, who, &file);
+                self.send(from, replica_index, &file);
             }
-            self.counts.adopted += u64::from(matches!(self.replicas[who].shard.adopt(snapshot), Ok(Adopted::Whole)));
+            self.counts.caught_up +=
+                u64::from(matches!(self.replicas[replica_index].shard.catch_up_from_snapshot(snapshot), Ok(CatchUpResult::Complete)));
         }
     }
 
-    /// A replica whose log was let go of takes a snapshot, if its files all come through.
+    /// Installs a snapshot on a replica as if the log had been purged. Succeeds only if all its
+    /// files arrive.
     fn install(&mut self) {
-        let (who, from) = (self.any_replica(), self.any_replica());
+        let (replica_index, from) = (self.any_replica(), self.any_replica());
         let snapshot = Snapshot::decode(&self.replicas[from].shard.snapshot().unwrap().encode()).unwrap();
-        let Some((_, flushed)) = snapshot.flushed().filter(|(_, index)| index.0 >= self.replicas[who].next) else { return };
-        for file in self.replicas[who].shard.missing_files(snapshot.files()) {
-            self.send(from, who, &file);
+        let Some((_, flushed)) = snapshot.flushed().filter(|(_, index)| index.0 >= self.replicas[replica_index].next) else { return };
+        for file in self.replicas[replica_index].shard.missing_files(snapshot.files()) {
+            self.send(from, replica_index, &file);
         }
-        let ahead = self.replicas[from].next.max(self.replicas[from].replay);
-        let replica = &mut self.replicas[who];
+        let ahead = self.replicas[from].next.max(self.replicas[from].replay_end);
+        let replica = &mut self.replicas[replica_index];
         if self.rng.random_bool(0.3) {
             replica.disk.fail_once(self.rng.random_range(1..8), ErrorKind::Other);
         }
-        let installed = replica.shard.install(snapshot);
-        replica.disk.heal();
+        let installed = replica.shard.install_snapshot(snapshot);
+        replica.disk.clear_faults();
         if installed.is_ok() {
             self.counts.installed += 1;
             replica.next = flushed.0 + 1;
         }
-        // A failure leaves open which state the disk has.
-        replica.replay = replica.replay.max(ahead);
+        // After a failure, the disk may have either state.
+        replica.replay_end = replica.replay_end.max(ahead);
     }
 
-    /// The disk is lost: another replica takes the place.
+    /// Replaces a replica that lost its disk with an empty one.
     fn replace(&mut self) {
-        // The only one that has a file must not go: nobody could give it to the others.
-        let who = self.any_replica();
-        let others_sound = (0..self.replicas.len()).all(|i| i == who || (self.replicas[i].is_sound()));
-        if others_sound && self.replicas.iter().all(|r| r.next == self.log.len() as u64) {
-            self.replicas[who] = Replica::new(self.next_id, FaultyDisk::new(self.rng.random()), 0);
+        // Do not remove a replica that may have the only copy of a file.
+        let replica_index = self.any_replica();
+        let others_caught_up = (0..self.replicas.len()).all(|i| i == replica_index || (self.replicas[i].is_caught_up()));
+        if others_caught_up && self.replicas.iter().all(|r| r.next == self.log.len() as u64) {
+            self.replicas[replica_index] = Replica::new(self.next_id, FaultInjectionFileSystem::new(self.rng.random()), 0);
             self.next_id += 1;
         }
     }
@@ -357,7 +365,7 @@ impl World {
         tables
     }
 
-    /// The cutoff that is in force before an entry.
+    /// Returns the retention cutoff in effect before an entry.
     fn cutoff_at(&self, next: u64) -> i64 {
         let cutoffs = self.log[..next as usize].iter().filter_map(|entry| match entry {
             Entry::Retention { cutoff, .. } => Some(cutoff.0),
@@ -366,75 +374,76 @@ impl World {
         cutoffs.max().unwrap_or(i64::MIN)
     }
 
-    fn check(&mut self, who: usize) {
-        let replica = &self.replicas[who];
-        // While the log is replayed over a manifest of a later entry, drops of that entry show already.
-        if replica.next >= replica.replay {
+    fn check(&mut self, replica_index: usize) {
+        let replica = &self.replicas[replica_index];
+        // During replay over a later manifest, later drops are already visible, so skip the check.
+        if replica.next >= replica.replay_end {
             let expected = self.rows(replica.next, self.cutoff_at(replica.next));
             let view = replica.shard.view();
-            assert_shows(&view, &expected, replica.id);
+            assert_view_has(&view, &expected, replica.id);
             if self.rng.random_bool(0.1) {
-                self.replicas[who].held.push((view, expected));
+                self.replicas[replica_index].open_views.push((view, expected));
             }
         }
         if self.rng.random_bool(0.2) {
-            self.replicas[who].held.truncate(1);
+            self.replicas[replica_index].open_views.truncate(1);
         }
-        let replica = &self.replicas[who];
-        replica.held.iter().for_each(|(view, expected)| assert_shows(view, expected, replica.id));
+        let replica = &self.replicas[replica_index];
+        replica.open_views.iter().for_each(|(view, expected)| assert_view_has(view, expected, replica.id));
     }
 
     fn step(&mut self) {
         match self.rng.random_range(0..100) {
             0..20 => self.write(),
-            20..24 => self.write_in_pieces(),
-            24..26 => self.repeat(),
+            20..24 => self.write_chunked(),
+            24..26 => self.retry_write(),
             26..44 => self.apply_some(),
             44..56 => self.flush(),
             56..62 => self.compact(),
             62..68 => self.restart(),
-            68..74 => self.adopt(),
+            68..74 => self.catch_up(),
             74..80 => self.install(),
             80 => self.replace(),
-            81 => self.retain(),
+            81 => self.apply_retention(),
             82 => self.drop_table(),
             83..86 => {
-                let who = self.any_replica();
-                self.replicas[who].shard.tidy().unwrap();
+                let replica_index = self.any_replica();
+                self.replicas[replica_index].shard.checkpoint().unwrap();
             }
             _ => {
-                let who = self.any_replica();
-                self.check(who);
+                let replica_index = self.any_replica();
+                self.check(replica_index);
             }
         }
     }
 
-    /// Everybody applies everything and gets every file.
-    fn settle(&mut self) {
-        (0..self.replicas.len()).for_each(|who| self.apply_all(who));
+    /// Lets every replica apply all entries and fetch all files, then checks that they are
+    /// identical.
+    fn converge(&mut self) {
+        (0..self.replicas.len()).for_each(|replica_index| self.apply_all(replica_index));
         for _ in 0..200 {
-            for who in 0..self.replicas.len() {
+            for replica_index in 0..self.replicas.len() {
                 let from = self.any_replica();
                 let snapshot = self.replicas[from].shard.snapshot().unwrap();
-                if let Ok(Adopted::Lacks(files)) = self.replicas[who].shard.adopt(snapshot) {
+                if let Ok(CatchUpResult::MissingFiles(files)) = self.replicas[replica_index].shard.catch_up_from_snapshot(snapshot) {
                     for file in files {
                         let from = self.any_replica();
-                        self.send(from, who, &file);
+                        self.send(from, replica_index, &file);
                     }
                 }
             }
         }
-        for who in 0..self.replicas.len() {
-            assert!(self.replicas[who].is_sound(), "replica {} stays behind", self.replicas[who].id);
-            self.check(who);
-            let state = |who: usize| self.replicas[who].shard.snapshot().unwrap();
-            assert_eq!(state(who).files(), state(0).files());
-            assert_eq!(state(who).encode(), state(0).encode());
+        for replica_index in 0..self.replicas.len() {
+            assert!(self.replicas[replica_index].is_caught_up(), "replica {} did not catch up", self.replicas[replica_index].id);
+            self.check(replica_index);
+            let state = |replica_index: usize| self.replicas[replica_index].shard.snapshot().unwrap();
+            assert_eq!(state(replica_index).files(), state(0).files());
+            assert_eq!(state(replica_index).encode(), state(0).encode());
         }
     }
 }
 
-fn assert_shows(view: &View, expected: &Tables, id: u128) {
+fn assert_view_has(view: &ReadView, expected: &Tables, id: u128) {
     for table in TABLES {
         let expected = expected.get(&table).cloned().unwrap_or_default();
         assert_eq!(read(view, table), expected, "table {table} on replica {id}");
@@ -442,26 +451,26 @@ fn assert_shows(view: &View, expected: &Tables, id: u128) {
 }
 
 #[test]
-fn replicas_agree_whatever_files_they_miss() {
-    let all = match std::env::var("ALLUVIUM_SEED") {
+fn replicas_converge_despite_missed_files() {
+    let seeds = match std::env::var("ALLUVIUM_SEED") {
         Ok(seed) => vec![seed.parse().expect("ALLUVIUM_SEED is a number")],
         Err(_) => (0..CASES).collect::<Vec<u64>>(),
     };
-    let (mut sum, mut failed) = (Counts::default(), Vec::new());
-    for &seed in &all {
-        let ended = std::panic::catch_unwind(|| {
-            let mut world = World::new(seed);
-            (0..STEPS).for_each(|_| world.step());
-            world.settle();
-            world.counts
+    let (mut sum, mut failed) = (Coverage::default(), Vec::new());
+    for &seed in &seeds {
+        let result = std::panic::catch_unwind(|| {
+            let mut harness = Harness::new(seed);
+            (0..STEPS).for_each(|_| harness.step());
+            harness.converge();
+            harness.counts
         });
-        match ended {
+        match result {
             Ok(counts) => {
                 sum.behind += counts.behind;
-                sum.adopted += counts.adopted;
+                sum.caught_up += counts.caught_up;
                 sum.installed += counts.installed;
                 sum.compacted += counts.compacted;
-                sum.in_pieces += counts.in_pieces;
+                sum.chunked += counts.chunked;
             }
             Err(_) => {
                 println!("ALLUVIUM_SEED={seed} failed");
@@ -471,6 +480,13 @@ fn replicas_agree_whatever_files_they_miss() {
     }
     println!("{sum:?}");
     assert!(failed.is_empty(), "these seeds failed: {failed:?}");
-    let met = |count: u64| all.len() == 1 || count > all.len() as u64 / 6;
-    assert!(met(sum.behind) && met(sum.adopted) && met(sum.installed) && met(sum.compacted) && met(sum.in_pieces), "{sum:?}");
+    let is_covered = |count: u64| seeds.len() == 1 || count > seeds.len() as u64 / 6;
+    assert!(
+        is_covered(sum.behind)
+            && is_covered(sum.caught_up)
+            && is_covered(sum.installed)
+            && is_covered(sum.compacted)
+            && is_covered(sum.chunked),
+        "{sum:?}"
+    );
 }

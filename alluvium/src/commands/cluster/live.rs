@@ -1,7 +1,8 @@
-//! The table of a cluster's nodes that is drawn anew each second, on a terminal, and lines that stay above it, anywhere.
+//! Live dashboard of `cluster dev`: a node table that is redrawn every second on a terminal, and
+//! event messages that are printed above it (or on their own without a terminal).
 //!
-//! A terminal may not be read for a while (Ctrl-S, a window that hangs), and then whoever writes to it waits. So a thread of its own
-//! writes: the cluster goes on meanwhile, and tables that would come late are left out.
+//! Terminal writes can block (Ctrl-S, a frozen window), so they run on a blocking thread. The
+//! supervisor keeps running meanwhile and skips the frames that it cannot draw.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -12,197 +13,209 @@ use http::Method;
 use tokio::task::JoinHandle;
 
 use super::members::Member;
-use crate::client::{Client, ServerArgs, whole};
-use crate::operate::Status;
-use crate::print::{Sheet, thousands};
+use crate::client::{Client, ServerArgs, read_body};
+use crate::operate::ClusterStatus;
+use crate::print::{TextTable, format_thousands};
 
-const PERIOD: Duration = Duration::from_secs(1);
-/// Where nobody looks, it is enough to see within this time that a node has ended.
-const PERIOD_UNSEEN: Duration = Duration::from_millis(100);
-/// A node that does not answer within this time is shown without figures.
-const ASK_WITHIN: Duration = Duration::from_millis(700);
-/// A terminal that is read has taken everything by then.
-const WRITTEN_WITHIN: Duration = Duration::from_millis(100);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+/// Refresh interval without a terminal, where a refresh only has to detect exited nodes.
+const HEADLESS_REFRESH_INTERVAL: Duration = Duration::from_millis(100);
+/// Timeout for fetching a node's stats. A node that exceeds it is shown without stats.
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(700);
+/// Time after which a pending terminal write is considered blocked.
+const WRITE_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// What is known of a node's process.
+/// State of a node's process.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum State {
-    /// It runs.
+pub(super) enum ProcessState {
+    /// The process is running.
     Running,
-    /// It has ended, and how.
-    Ended(String),
+    /// The process has exited. Holds a description of the exit status.
+    Exited(String),
 }
 
-/// The table.
-pub(super) struct Live {
+/// Live table of the nodes of a development cluster.
+pub(super) struct Dashboard {
     term: Option<Term>,
-    /// Lines of the table that is there.
+    /// Height of the table currently on screen.
     lines: usize,
-    /// What is to stand above the next one.
-    said: String,
-    /// The last one on its way to the terminal.
-    writing: Option<JoinHandle<()>>,
-    /// By node: a figure that only grows, and when it was read.
-    counted: BTreeMap<String, (u64, Instant)>,
+    /// Messages to print above the next table.
+    messages: String,
+    /// Terminal write in progress, if any.
+    pending_write: Option<JoinHandle<()>>,
+    /// Last sample of each node's row counter, with the time of the sample.
+    last_samples: BTreeMap<String, (u64, Instant)>,
 }
 
-impl Live {
-    pub(super) fn new() -> Live {
+impl Dashboard {
+    pub(super) fn new() -> Dashboard {
         let term = Term::stdout();
-        Live { term: term.is_term().then_some(term), lines: 0, said: String::new(), writing: None, counted: BTreeMap::new() }
+        Dashboard {
+            term: term.is_term().then_some(term),
+            lines: 0,
+            messages: String::new(),
+            pending_write: None,
+            last_samples: BTreeMap::new(),
+        }
     }
 
-    pub(super) fn period(&self) -> Duration {
-        if self.term.is_some() { PERIOD } else { PERIOD_UNSEEN }
+    pub(super) fn refresh_interval(&self) -> Duration {
+        if self.term.is_some() { REFRESH_INTERVAL } else { HEADLESS_REFRESH_INTERVAL }
     }
 
-    /// Has a line printed above the next table, on standard error.
-    pub(super) fn say(&mut self, line: &str) {
-        self.said.push_str(line);
-        self.said.push('\n');
+    /// Queues a line to be printed to stderr above the next table.
+    pub(super) fn queue_message(&mut self, line: &str) {
+        self.messages.push_str(line);
+        self.messages.push('\n');
     }
 
-    /// Prints what was said, and draws the table in the place of the last one; without nodes there is none.
-    pub(super) async fn show(&mut self, nodes: &[(Member, State)]) {
-        if !self.has_written().await {
+    /// Prints the queued messages and redraws the table. An empty `nodes` clears the table.
+    pub(super) async fn refresh(&mut self, nodes: &[(Member, ProcessState)]) {
+        if !self.wait_for_pending_write().await {
             return;
         }
-        let table = self.table(nodes).await;
-        let (term, said) = (self.term.clone(), std::mem::take(&mut self.said));
+        let table = self.render_table(nodes).await;
+        let (term, messages) = (self.term.clone(), std::mem::take(&mut self.messages));
         let lines = std::mem::replace(&mut self.lines, table.iter().filter(|byte| **byte == b'\n').count());
-        if lines > 0 || !said.is_empty() || !table.is_empty() {
-            // A terminal that cannot be written to shows nothing anyway.
-            self.writing = Some(tokio::task::spawn_blocking(move || drop(write(term.as_ref(), lines, &said, &table))));
+        if lines > 0 || !messages.is_empty() || !table.is_empty() {
+            // Write errors are ignored: there is nowhere to report them.
+            self.pending_write = Some(tokio::task::spawn_blocking(move || drop(redraw(term.as_ref(), lines, &messages, &table))));
         }
     }
 
-    /// Prints what is still to be said, without a table: the end of the process takes with it what is not written yet.
-    pub(super) async fn end(&mut self) {
-        self.show(&[]).await;
-        self.has_written().await;
+    /// Clears the table and flushes the queued messages, which would otherwise be lost at exit.
+    pub(super) async fn finish(&mut self) {
+        self.refresh(&[]).await;
+        self.wait_for_pending_write().await;
     }
 
-    /// Whether the terminal has taken what was last shown; it gets a moment for it.
-    async fn has_written(&mut self) -> bool {
-        if let Some(writing) = &mut self.writing
-            && tokio::time::timeout(WRITTEN_WITHIN, writing).await.is_err()
+    /// Waits briefly for the pending terminal write and returns whether it has completed.
+    async fn wait_for_pending_write(&mut self) -> bool {
+        if let Some(pending_write) = &mut self.pending_write
+            && tokio::time::timeout(WRITE_TIMEOUT, pending_write).await.is_err()
         {
             return false;
         }
-        self.writing = None;
+        self.pending_write = None;
         true
     }
 
-    /// The table as a terminal shows it; nothing where there is no terminal or no node.
-    async fn table(&mut self, nodes: &[(Member, State)]) -> Vec<u8> {
+    /// Renders the table. Returns no bytes if there is no terminal or no node.
+    async fn render_table(&mut self, nodes: &[(Member, ProcessState)]) -> Vec<u8> {
         let Some(term) = self.term.clone().filter(|_| !nodes.is_empty()) else { return Vec::new() };
-        let running: Vec<&Member> = nodes.iter().filter(|(_, state)| *state == State::Running).map(|(m, _)| m).collect();
-        let (figures, status) = tokio::join!(
+        let running: Vec<&Member> = nodes.iter().filter(|(_, state)| *state == ProcessState::Running).map(|(m, _)| m).collect();
+        let (stats, status) = tokio::join!(
             futures::future::join_all(nodes.iter().map(|(member, state)| async move {
-                let runs = *state == State::Running;
-                if runs { tokio::time::timeout(ASK_WITHIN, figures(member)).await.ok().flatten() } else { None }
+                let is_running = *state == ProcessState::Running;
+                if is_running { tokio::time::timeout(REQUEST_TIMEOUT, fetch_node_stats(member)).await.ok().flatten() } else { None }
             })),
-            status(&running),
+            fetch_cluster_status(&running),
         );
-        let furthest = furthest(figures.iter().flatten());
-        let rows = nodes.iter().zip(figures).map(|((member, state), f)| self.row(member, state, f, status.as_ref(), &furthest)).collect();
+        let max_applied = max_applied_indexes(stats.iter().flatten());
+        let rows =
+            nodes.iter().zip(stats).map(|((member, state), f)| self.build_row(member, state, f, status.as_ref(), &max_applied)).collect();
         let mut text = Vec::new();
-        Sheet::of_words(&["node", "role", "state", "leads", "holds", "rows/s", "lag"], rows)
-            .draw_table(&mut text, Some(usize::from(term.size().1).max(20)))
-            .expect("writing to memory does not fail");
+        TextTable::from_strings(&["node", "role", "state", "leads", "holds", "rows/s", "lag"], rows)
+            .render_grid(&mut text, Some(usize::from(term.size().1).max(20)))
+            .expect("writing to a Vec cannot fail");
         text
     }
 
-    fn row(
+    fn build_row(
         &mut self,
         member: &Member,
-        state: &State,
-        figures: Option<Figures>,
-        status: Option<&Status>,
-        furthest: &Applied,
+        state: &ProcessState,
+        stats: Option<NodeStats>,
+        status: Option<&ClusterStatus>,
+        max_applied: &AppliedIndexes,
     ) -> Vec<String> {
-        let shown = match (state, &figures) {
-            (State::Ended(how), _) => how.clone(),
-            (State::Running, None) => "does not answer".to_owned(),
-            (State::Running, Some(figures)) if figures.ready => "ready".to_owned(),
-            (State::Running, Some(_)) => "not ready".to_owned(),
+        let state_label = match (state, &stats) {
+            (ProcessState::Exited(description), _) => description.clone(),
+            (ProcessState::Running, None) => "unresponsive".to_owned(),
+            (ProcessState::Running, Some(stats)) if stats.ready => "ready".to_owned(),
+            (ProcessState::Running, Some(_)) => "not ready".to_owned(),
         };
-        let keeps = member.role == "storage";
-        let count = |of: fn(&crate::operate::ShardStatus, &str) -> bool| match status {
-            Some(status) if keeps => status.shards.iter().filter(|s| of(s, &member.id)).count().to_string(),
+        let is_storage = member.role == "storage";
+        let count = |predicate: fn(&crate::operate::ShardStatus, &str) -> bool| match status {
+            Some(status) if is_storage => status.shards.iter().filter(|s| predicate(s, &member.id)).count().to_string(),
             _ => String::new(),
         };
         let leads = count(|s, id| s.leader.as_deref() == Some(id));
         let holds = count(|s, id| s.replicas.iter().any(|r| r == id));
-        let rate = figures.as_ref().and_then(|f| self.rate(&member.id, f.counted)).map(thousands).unwrap_or_default();
-        let lag = figures.filter(|_| keeps).map(|f| thousands(f.lag(furthest))).unwrap_or_default();
-        vec![member.id.clone(), member.role.clone(), shown, leads, holds, rate, lag]
+        let rate = stats.as_ref().and_then(|f| self.update_rate(&member.id, f.row_count)).map(format_thousands).unwrap_or_default();
+        let lag = stats.filter(|_| is_storage).map(|f| format_thousands(f.lag(max_applied))).unwrap_or_default();
+        vec![member.id.clone(), member.role.clone(), state_label, leads, holds, rate, lag]
     }
 
-    fn rate(&mut self, id: &str, counted: u64) -> Option<u64> {
+    fn update_rate(&mut self, id: &str, row_count: u64) -> Option<u64> {
         let now = Instant::now();
-        let (before, at) = self.counted.insert(id.to_owned(), (counted, now))?;
-        let seconds = now.duration_since(at).as_secs_f64();
-        (seconds > 0.0).then(|| (counted.saturating_sub(before) as f64 / seconds) as u64)
+        let (previous, sampled_at) = self.last_samples.insert(id.to_owned(), (row_count, now))?;
+        let seconds = now.duration_since(sampled_at).as_secs_f64();
+        (seconds > 0.0).then(|| (row_count.saturating_sub(previous) as f64 / seconds) as u64)
     }
 }
 
-/// Puts a table in the place of the last one, which has so many lines, and what is said above it.
-fn write(term: Option<&Term>, lines: usize, said: &str, table: &[u8]) -> io::Result<()> {
+/// Erases the previous table, which is `lines` high, then writes the messages and the new table.
+fn redraw(term: Option<&Term>, lines: usize, messages: &str, table: &[u8]) -> io::Result<()> {
     if let Some(term) = term {
         term.clear_last_lines(lines)?;
     }
-    io::stderr().write_all(said.as_bytes())?;
+    io::stderr().write_all(messages.as_bytes())?;
     match term {
         Some(mut term) => term.write_all(table),
         None => Ok(()),
     }
 }
 
-/// What a node's `/ready` and `/metrics` say.
-struct Figures {
+/// Stats scraped from a node's `/ready` and `/metrics` endpoints.
+struct NodeStats {
     ready: bool,
-    /// Lines taken, rows kept or rows read, by role.
-    counted: u64,
-    /// How far its replicas are.
-    applied: Applied,
+    /// Lines ingested, rows applied or rows scanned, depending on the node's role.
+    row_count: u64,
+    /// Applied index of each replica on the node.
+    applied: AppliedIndexes,
 }
 
-/// The last entry applied, by shard.
-type Applied = BTreeMap<String, u64>;
+/// Applied log index by shard.
+type AppliedIndexes = BTreeMap<String, u64>;
 
-impl Figures {
-    /// Entries that others have applied and this node has not.
-    fn lag(&self, furthest: &Applied) -> u64 {
-        self.applied.iter().map(|(shard, index)| furthest.get(shard).unwrap_or(index).saturating_sub(*index)).sum()
+impl NodeStats {
+    /// Returns the total number of log entries by which this node trails the most advanced
+    /// replicas.
+    fn lag(&self, max_applied: &AppliedIndexes) -> u64 {
+        self.applied.iter().map(|(shard, index)| max_applied.get(shard).unwrap_or(index).saturating_sub(*index)).sum()
     }
 }
 
-/// How far the furthest replica of each shard is.
-fn furthest<'a>(all: impl Iterator<Item = &'a Figures>) -> Applied {
-    let mut furthest = Applied::new();
-    for (shard, index) in all.flat_map(|figures| &figures.applied) {
-        let of = furthest.entry(shard.clone()).or_default();
-        *of = (*of).max(*index);
+/// Returns the highest applied index of each shard across all nodes.
+fn max_applied_indexes<'a>(all: impl Iterator<Item = &'a NodeStats>) -> AppliedIndexes {
+    let mut max_applied = AppliedIndexes::new();
+    for (shard, index) in all.flat_map(|stats| &stats.applied) {
+        let max_index = max_applied.entry(shard.clone()).or_default();
+        *max_index = (*max_index).max(*index);
     }
-    furthest
+    max_applied
 }
 
-async fn figures(member: &Member) -> Option<Figures> {
-    let client = client_of(member)?;
+async fn fetch_node_stats(member: &Member) -> Option<NodeStats> {
+    let client = client_for(member)?;
     let ready = client.send(Method::GET, "/ready", &[], &[], "").await.is_ok();
-    let text = whole(client.send(Method::GET, "/metrics", &[], &[], "").await.ok()?).await.ok()?;
+    let text = read_body(client.send(Method::GET, "/metrics", &[], &[], "").await.ok()?).await.ok()?;
     let text = std::str::from_utf8(&text).ok()?;
     let name = match member.role.as_str() {
         "ingest" => "alluvium_ingest_lines_total",
         "query" => "alluvium_query_rows_scanned_total",
         _ => "alluvium_applied_rows_total",
     };
-    Some(Figures { ready, counted: sum(text, name).unwrap_or(0), applied: by_label(text, "alluvium_shard_applied_index").collect() })
+    Some(NodeStats {
+        ready,
+        row_count: sum_metric(text, name).unwrap_or(0),
+        applied: parse_samples(text, "alluvium_shard_applied_index").collect(),
+    })
 }
 
-/// A metric's values with their labels as they are written.
-fn by_label<'a>(text: &'a str, name: &'a str) -> impl Iterator<Item = (String, u64)> + 'a {
+/// Parses the samples of a metric into (raw label string, value) pairs.
+fn parse_samples<'a>(text: &'a str, name: &'a str) -> impl Iterator<Item = (String, u64)> + 'a {
     text.lines().filter_map(move |line| {
         let rest = line.strip_prefix(name)?;
         let (labels, value) = match rest.split_once('}') {
@@ -213,32 +226,33 @@ fn by_label<'a>(text: &'a str, name: &'a str) -> impl Iterator<Item = (String, u
     })
 }
 
-/// The sum of a metric over its labels, if it is there.
-fn sum(text: &str, name: &str) -> Option<u64> {
-    by_label(text, name).map(|(_, value)| value).reduce(|a, b| a + b)
+/// Returns the sum of a metric over all label sets, or `None` if the metric is absent.
+fn sum_metric(text: &str, name: &str) -> Option<u64> {
+    parse_samples(text, name).map(|(_, value)| value).reduce(|a, b| a + b)
 }
 
-/// The cluster as the first node that answers sees it.
-async fn status(running: &[&Member]) -> Option<Status> {
+/// Fetches the cluster status from the first node that responds.
+async fn fetch_cluster_status(running: &[&Member]) -> Option<ClusterStatus> {
     for member in running {
-        let client = client_of(member)?;
-        let asked = async { whole(client.send(Method::GET, "/cluster/v1/status", &[], &[], "").await.ok()?).await.ok() };
-        if let Ok(Some(text)) = tokio::time::timeout(ASK_WITHIN, asked).await {
+        let client = client_for(member)?;
+        let request = async { read_body(client.send(Method::GET, "/cluster/v1/status", &[], &[], "").await.ok()?).await.ok() };
+        if let Ok(Some(text)) = tokio::time::timeout(REQUEST_TIMEOUT, request).await {
             return serde_json::from_slice(&text).ok();
         }
     }
     None
 }
 
-fn client_of(member: &Member) -> Option<Client> {
+fn client_for(member: &Member) -> Option<Client> {
     Client::new(&ServerArgs { url: member.http.clone(), db: String::new(), token: admin_token(), ca_file: None }).ok()
 }
 
-/// The token that the nodes were given through the environment, or else the one that commands would show.
+/// Returns the admin token that the nodes inherit from the environment, falling back to
+/// `ALLUVIUM_TOKEN`.
 fn admin_token() -> Option<String> {
     let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
-    let of_file = || std::fs::read_to_string(variable("ALLUVIUM_ADMIN_TOKEN_FILE")?).ok();
-    let token = variable("ALLUVIUM_ADMIN_TOKEN").or_else(of_file).or_else(|| variable("ALLUVIUM_TOKEN"))?;
+    let from_file = || std::fs::read_to_string(variable("ALLUVIUM_ADMIN_TOKEN_FILE")?).ok();
+    let token = variable("ALLUVIUM_ADMIN_TOKEN").or_else(from_file).or_else(|| variable("ALLUVIUM_TOKEN"))?;
     Some(token.trim().to_owned())
 }
 
@@ -247,27 +261,27 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_came_while_the_terminal_was_not_read_is_printed_at_the_end() {
-        let (reader, unread) = std::sync::mpsc::sync_channel::<()>(0);
-        let writing = tokio::task::spawn_blocking(move || assert!(unread.recv().is_err()));
-        let mut live = Live { term: None, writing: Some(writing), ..Live::new() };
-        live.say("storage-1 was killed");
-        live.show(&[]).await;
-        assert_eq!(live.said, "storage-1 was killed\n");
+    async fn messages_queued_while_terminal_is_blocked_are_flushed_on_finish() {
+        let (reader, blocked) = std::sync::mpsc::sync_channel::<()>(0);
+        let pending_write = tokio::task::spawn_blocking(move || assert!(blocked.recv().is_err()));
+        let mut dashboard = Dashboard { term: None, pending_write: Some(pending_write), ..Dashboard::new() };
+        dashboard.queue_message("storage-1 was killed");
+        dashboard.refresh(&[]).await;
+        assert_eq!(dashboard.messages, "storage-1 was killed\n");
         drop(reader);
-        while !live.writing.as_ref().is_some_and(JoinHandle::is_finished) {
+        while !dashboard.pending_write.as_ref().is_some_and(JoinHandle::is_finished) {
             tokio::task::yield_now().await;
         }
-        live.end().await;
-        assert_eq!(live.said, "");
+        dashboard.finish().await;
+        assert_eq!(dashboard.messages, "");
     }
 
     #[test]
-    fn a_metric_is_summed_over_its_labels() {
+    fn metric_is_summed_over_labels() {
         let text = "# TYPE a_total counter\na_total{x=\"1\"} 2\na_total{x=\"2\"} 3\nab_total 7\nb 1.5\n";
-        assert_eq!(sum(text, "a_total"), Some(5));
-        assert_eq!(sum(text, "b"), Some(1));
-        assert_eq!(sum(text, "a"), None);
-        assert_eq!(by_label(text, "a_total").next(), Some(("x=\"1\"".to_owned(), 2)));
+        assert_eq!(sum_metric(text, "a_total"), Some(5));
+        assert_eq!(sum_metric(text, "b"), Some(1));
+        assert_eq!(sum_metric(text, "a"), None);
+        assert_eq!(parse_samples(text, "a_total").next(), Some(("x=\"1\"".to_owned(), 2)));
     }
 }

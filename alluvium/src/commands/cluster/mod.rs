@@ -1,5 +1,5 @@
-//! `alluvium cluster dev|status|move|split|drain|hand-over|recover`: a cluster on this machine, and what an operator does to a running
-//! one.
+//! `alluvium cluster dev|status|move|split|drain|hand-over|recover`: the local development cluster,
+//! and administration of a running cluster.
 
 mod dev;
 mod live;
@@ -11,51 +11,47 @@ use clap::{Args, Subcommand};
 
 #[derive(Args, Debug)]
 #[command(
-    after_help = "Examples:\n  alluvium cluster dev                             3 ingest, 3 storage, 3 query nodes; Ctrl-C ends them\n  \
-    alluvium cluster dev --restart storage-2         in another terminal: starts a node that was killed\n  \
-    alluvium cluster status\n  \
-    alluvium cluster move 3 storage-2\n  \
-    alluvium cluster split 3 --wait\n  \
-    alluvium cluster drain storage-3 --wait"
+    after_help = "Examples:\n  alluvium cluster dev                        run 3 ingest, 3 storage and 3 query nodes locally\n  alluvium cluster dev --restart storage-2    restart a killed node from another terminal\n  alluvium cluster status\n  alluvium cluster move 3 storage-2\n  alluvium cluster split 3 --wait\n  alluvium cluster drain storage-3 --wait"
 )]
 pub(super) struct ClusterArgs {
     #[command(subcommand)]
-    what: What,
+    command: ClusterCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
-    /// Start a whole cluster as processes of this machine, and follow it until Ctrl-C
+enum ClusterCommand {
+    /// Run a local development cluster, one process per node, until Ctrl-C
     Dev(dev::DevArgs),
-    /// Show nodes and shards of a running cluster
+    /// Show the status of all nodes and shards
     Status(operate::StatusArgs),
-    /// Move a shard to a node, or make a node that holds it its leader
+    /// Move a shard replica to a node, or transfer leadership to an existing replica
     Move(operate::MoveArgs),
-    /// Make two shards of one, so that each can have nodes of its own
+    /// Split a shard into two shards that can be placed on different nodes
     Split(operate::SplitArgs),
-    /// Give away all that a node holds, before it is taken out for good
+    /// Move all replicas off a node before decommissioning it
     Drain(operate::DrainArgs),
-    /// Let others lead what a node leads, before it is stopped for a while
+    /// Transfer leadership away from a node before restarting it
     HandOver(operate::HandOverArgs),
-    /// Give up the replicas of a shard, or of the metadata, whose majority is gone for ever, and go on with what is left
+    /// Recover a shard or the metadata group after permanent loss of quorum (may lose data)
     Recover(operate::RecoverArgs),
 }
 
 pub(super) fn run(args: ClusterArgs) -> anyhow::Result<()> {
-    // Processes are started on the thread that stays to the end: they end with the thread that started them.
+    // Use a single-threaded runtime: the parent-death signal fires when the thread that spawned a
+    // child exits, so nodes must be spawned on the main thread.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let done = runtime.block_on(async {
-        match args.what {
-            What::Dev(args) => dev::run(args).await,
-            What::Status(args) => super::interruptible(operate::status(args)).await,
-            What::Move(args) => super::interruptible(operate::move_shard(args)).await,
-            What::Split(args) => super::interruptible(operate::split(args)).await,
-            What::Drain(args) => super::interruptible(operate::drain(args)).await,
-            What::HandOver(args) => super::interruptible(operate::hand_over(args)).await,
-            What::Recover(args) => super::interruptible(operate::recover(args)).await,
+    let result = runtime.block_on(async {
+        match args.command {
+            ClusterCommand::Dev(args) => dev::run(args).await,
+            ClusterCommand::Status(args) => super::interruptible(operate::status(args)).await,
+            ClusterCommand::Move(args) => super::interruptible(operate::move_shard(args)).await,
+            ClusterCommand::Split(args) => super::interruptible(operate::split(args)).await,
+            ClusterCommand::Drain(args) => super::interruptible(operate::drain(args)).await,
+            ClusterCommand::HandOver(args) => super::interruptible(operate::hand_over(args)).await,
+            ClusterCommand::Recover(args) => super::interruptible(operate::recover(args)).await,
         }
     });
-    // A terminal that is not read may still be written to, and nobody waits for it any more.
+    // Do not wait for a terminal write that may still be blocked.
     runtime.shutdown_background();
-    done
+    result
 }

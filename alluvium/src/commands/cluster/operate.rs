@@ -1,4 +1,5 @@
-//! `alluvium cluster status|move|split|drain|hand-over|recover`: what an operator asks of a running cluster, at any of its nodes.
+//! `alluvium cluster status|move|split|drain|hand-over|recover`: administration of a running
+//! cluster through any of its nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
@@ -9,46 +10,47 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
-use cluster::{Recovered, RecoveredMetadata};
+use cluster::{RecoveredMetadata, ShardRecoveryReport};
 use http::Method;
 use indicatif::{ProgressBar, ProgressStyle};
 use model::Timestamp;
 use serde_json::{Value, json};
-use storage::disk::RealDisk;
+use storage::disk::LocalFileSystem;
 
-use crate::client::{self, Client, ServerArgs, whole};
+use crate::client::{self, Client, ServerArgs, read_body};
 use crate::commands::rows::Column::{Number, Text};
-use crate::commands::rows::{self, Columns, Format};
-use crate::config::Span;
-use crate::exit::Exit;
-use crate::operate::{NodeStatus, ShardStatus, Status};
-use crate::print::printable;
+use crate::commands::rows::{self, OutputFormat, OutputSchema};
+use crate::config::HumanDuration;
+use crate::exit::ExitError;
+use crate::operate::{ClusterStatus, NodeStatus, ShardStatus};
+use crate::print::escape_control_chars;
 
-/// How much longer than asked a node may take to say that others lead.
-const HAND_OVER_SLACK: Duration = Duration::from_secs(5);
-/// A drain is looked at so often.
-const LOOK_AGAIN: Duration = Duration::from_millis(500);
-/// The node that is asked may not have heard of a drain yet; after so many looks it has.
-const LOOKS_UNTIL_SURE: u32 = 10;
+/// Extra time to wait for the response to a leadership transfer, beyond the requested timeout.
+const TRANSFER_TIMEOUT_GRACE: Duration = Duration::from_secs(5);
+/// Interval between status polls while waiting for a drain or split.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Number of consecutive polls that must show the node as active before a drain counts as
+/// cancelled. The polled node may learn of the drain with a delay.
+const POLLS_TO_CONFIRM_CANCEL: u32 = 10;
 
-/// Where a node of the cluster is.
+/// Connection options for cluster administration.
 #[derive(Args, Debug)]
-struct Asked {
-    /// Any node of the cluster
+struct AdminConnectionArgs {
+    /// URL of any node in the cluster
     #[arg(long, env = "ALLUVIUM_URL", value_name = "URL", default_value = "http://127.0.0.1:2558")]
     url: String,
 
-    /// An admin token, where the cluster wants one
-    #[arg(long, env = "ALLUVIUM_TOKEN", value_name = "TOKEN", hide_env_values = true, value_parser = client::secret)]
+    /// Admin token, if the cluster requires one
+    #[arg(long, env = "ALLUVIUM_TOKEN", value_name = "TOKEN", hide_env_values = true, value_parser = client::parse_token)]
     token: Option<String>,
 
-    /// Authorities that may vouch for an https server, PEM [default: the system's]
+    /// CA certificates for verifying an HTTPS server, in PEM format [default: system trust store]
     #[arg(long, env = "ALLUVIUM_CA_FILE", value_name = "FILE")]
     ca_file: Option<PathBuf>,
 }
 
-impl Asked {
-    fn client(self) -> Result<Client, client::Error> {
+impl AdminConnectionArgs {
+    fn into_client(self) -> Result<Client, client::Error> {
         Client::new(&ServerArgs { url: self.url, db: String::new(), token: self.token, ca_file: self.ca_file })
     }
 }
@@ -56,207 +58,226 @@ impl Asked {
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  alluvium cluster status\n  alluvium cluster status --format json --url http://storage-1:2558")]
 pub(super) struct StatusArgs {
-    /// How it is printed: table, json and jsonl have nodes and shards; csv, parquet and arrow are one table, the nodes [default: table on a
-    /// terminal, csv otherwise]
+    /// Output format: table, json and jsonl list nodes and shards; csv, parquet and arrow list only
+    /// nodes [default: table on a terminal, otherwise csv]
     #[arg(long, value_name = "FORMAT", hide_possible_values = true)]
-    format: Option<Format>,
+    format: Option<OutputFormat>,
 
     #[command(flatten)]
-    server: Asked,
-}
-
-#[derive(Args, Debug)]
-#[command(after_help = "Examples:\n  alluvium cluster move 3 storage-4                      in the place of the node that leads it\n  \
-    alluvium cluster move 3 storage-4 --from storage-2\n  \
-    alluvium cluster move 3 storage-2                      which holds it already: it leads from now on")]
-pub(super) struct MoveArgs {
-    /// The shard's number
-    shard: u32,
-
-    /// The node that it goes to
-    node: String,
-
-    /// The node that it leaves [default: the one that leads it]
-    #[arg(long, value_name = "NODE")]
-    from: Option<String>,
-
-    #[command(flatten)]
-    server: Asked,
-}
-
-#[derive(Args, Debug)]
-#[command(after_help = "Examples:\n  alluvium cluster split 3 --wait                    in the middle\n  \
-    alluvium cluster split 3 --at 6148914691236517205  devices whose routing hash is this or more get the new shard")]
-pub(super) struct SplitArgs {
-    /// The shard's number
-    shard: u32,
-
-    /// The first routing hash of the new shard [default: the middle of the shard's range]
-    #[arg(long, value_name = "HASH")]
-    at: Option<u64>,
-
-    /// Return once both halves are shards of their own
-    #[arg(long)]
-    wait: bool,
-
-    #[command(flatten)]
-    server: Asked,
+    server: AdminConnectionArgs,
 }
 
 #[derive(Args, Debug)]
 #[command(
-    after_help = "Examples:\n  alluvium cluster drain storage-3 --wait\n  alluvium cluster drain storage-3 --stop            it stays after all"
+    after_help = "Examples:\n  alluvium cluster move 3 storage-4                     move the leader's replica to storage-4\n  alluvium cluster move 3 storage-4 --from storage-2    move the replica on storage-2 instead\n  alluvium cluster move 3 storage-2                     make an existing replica the leader"
 )]
-pub(super) struct DrainArgs {
-    /// The node that gives away what it holds
+pub(super) struct MoveArgs {
+    /// Shard ID
+    shard: u32,
+
+    /// Destination node
     node: String,
 
-    /// Return once it holds nothing any more
+    /// Source node [default: the shard's leader]
+    #[arg(long, value_name = "NODE")]
+    from: Option<String>,
+
+    #[command(flatten)]
+    server: AdminConnectionArgs,
+}
+
+#[derive(Args, Debug)]
+#[command(
+    after_help = "Examples:\n  alluvium cluster split 3 --wait                      split at the midpoint of the hash range\n  alluvium cluster split 3 --at 6148914691236517205    hashes from this value up go to the new shard"
+)]
+pub(super) struct SplitArgs {
+    /// Shard ID
+    shard: u32,
+
+    /// First routing hash of the new shard [default: midpoint of the shard's hash range]
+    #[arg(long, value_name = "HASH")]
+    at: Option<u64>,
+
+    /// Wait until the split has completed
     #[arg(long)]
     wait: bool,
 
-    /// Let the node take part again instead
+    #[command(flatten)]
+    server: AdminConnectionArgs,
+}
+
+#[derive(Args, Debug)]
+#[command(
+    after_help = "Examples:\n  alluvium cluster drain storage-3 --wait\n  alluvium cluster drain storage-3 --stop    cancel the drain"
+)]
+pub(super) struct DrainArgs {
+    /// Node to drain
+    node: String,
+
+    /// Wait until the node has no replicas left
+    #[arg(long)]
+    wait: bool,
+
+    /// Cancel the drain and return the node to service
     #[arg(long, conflicts_with = "wait")]
     stop: bool,
 
     #[command(flatten)]
-    server: Asked,
+    server: AdminConnectionArgs,
 }
 
 #[derive(Args, Debug)]
-#[command(mut_arg("url", |url| url.help("The node that hands over")))]
-#[command(after_help = "Examples:\n  alluvium cluster hand-over --timeout 60s        the node at --url; on Kubernetes before its pod ends")]
+#[command(mut_arg("url", |url| url.help("URL of the node to transfer leadership away from")))]
+#[command(
+    after_help = "Examples:\n  alluvium cluster hand-over --timeout 60s    acts on the node at --url; use as a Kubernetes preStop hook"
+)]
 pub(super) struct HandOverArgs {
-    /// Gives up after so long; what the node still leads is then led by others once it has stopped
+    /// Maximum time to wait; shards that the node still leads after that elect a new leader once it
+    /// stops
     #[arg(long, value_name = "DURATION", default_value = "30s")]
-    timeout: Span,
+    timeout: HumanDuration,
 
     #[command(flatten)]
-    server: Asked,
+    server: AdminConnectionArgs,
 }
 
 #[derive(Args, Debug)]
-#[command(after_help = "Examples:\n  alluvium cluster recover --accept-loss 3\n  \
-    alluvium cluster recover --accept-loss metadata --url http://storage-3:2558     first, where two of three storage nodes are gone\n  \
-    alluvium cluster recover --accept-loss metadata --data-dir ./alluvium-data      the same for a node that does not start without them\n\n\
-    Of the replicas that are left the one with the most of its log goes on alone and is replicated anew; where none is left the\n\
-    shard begins empty. The nodes that are given up are gone for good: they are not heard if they come back. Never start them again\n\
-    with their old disks.")]
+#[command(
+    after_help = "Examples:\n  alluvium cluster recover --accept-loss 3\n  alluvium cluster recover --accept-loss metadata --url http://storage-3:2558\n  alluvium cluster recover --accept-loss metadata --data-dir ./alluvium-data\n\nIf the metadata group has lost its quorum (for example, two of three storage nodes are dead), recover it first, then the shards. Use --data-dir if the surviving node cannot start without the dead ones.\n\nThe surviving replica with the longest log becomes the only voter and is then re-replicated. If no replica survives, the shard restarts empty. The dead nodes are removed permanently and are rejected if they return. Never restart them with their old disks."
+)]
 pub(super) struct RecoverArgs {
-    /// The shard's number, or 'metadata': what all nodes agree on, and shards are recovered by
+    /// Shard ID, or 'metadata' for the metadata group, which must have a quorum before shards can
+    /// be recovered
     #[arg(value_name = "SHARD|metadata")]
-    lost: Lost,
+    lost: RecoveryTarget,
 
-    /// What only the lost replicas had is lost, and you know that their nodes never come back
+    /// Confirm that the dead nodes will never return, and that data stored only on them is lost
     #[arg(long, required = true)]
     accept_loss: bool,
 
-    /// The metadata of a node that is stopped: its next start goes on alone. All others that keep the metadata are given up unasked
+    /// Recover the metadata offline in the data directory of a stopped node. The node restarts as
+    /// the only voter; all other metadata voters are removed without being contacted
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
 
     #[command(flatten)]
-    server: Asked,
+    server: AdminConnectionArgs,
 }
 
-/// What has lost its majority.
+/// Raft group that has lost its quorum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Lost {
+enum RecoveryTarget {
     Metadata,
     Shard(u32),
 }
 
-impl FromStr for Lost {
+impl FromStr for RecoveryTarget {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<Lost, String> {
+    fn from_str(text: &str) -> Result<RecoveryTarget, String> {
         match text {
-            "metadata" => Ok(Lost::Metadata),
-            shard => shard.parse().map(Lost::Shard).map_err(|_| "a shard's number is wanted, or 'metadata'".to_owned()),
+            "metadata" => Ok(RecoveryTarget::Metadata),
+            shard => shard.parse().map(RecoveryTarget::Shard).map_err(|_| "expected a shard ID or 'metadata'".to_owned()),
         }
     }
 }
 
-async fn status_at(client: &Client) -> anyhow::Result<Status> {
-    let text = whole(client.send(Method::GET, "/cluster/v1/status", &[], &[], "").await?).await?;
+async fn fetch_status(client: &Client) -> anyhow::Result<ClusterStatus> {
+    let text = read_body(client.send(Method::GET, "/cluster/v1/status", &[], &[], "").await?).await?;
     Ok(serde_json::from_slice(&text)?)
 }
 
 async fn post(client: &Client, path: &str, body: serde_json::Value) -> anyhow::Result<Bytes> {
     let headers = [("content-type", "application/json")];
-    Ok(whole(client.send(Method::POST, path, &[], &headers, body.to_string()).await?).await?)
+    Ok(read_body(client.send(Method::POST, path, &[], &headers, body.to_string()).await?).await?)
 }
 
 pub(super) async fn status(args: StatusArgs) -> anyhow::Result<()> {
-    let format = Format::or_usual(args.format);
-    let status = status_at(&args.server.client()?).await?;
-    let (nodes, shards) = (nodes_of(&status), shards_of(&status));
+    let format = OutputFormat::or_default(args.format);
+    let status = fetch_status(&args.server.into_client()?).await?;
+    let (nodes, shards) = (node_rows(&status), shard_rows(&status));
     let mut out = std::io::stdout();
-    if format == Format::Json {
-        let all = json!({"cluster": status.cluster, "nodes": nodes, "shards": shards, "metadata_voters": status.metadata_voters, "undecided": status.undecided});
+    if format == OutputFormat::Json {
+        let all = json!({"cluster": status.cluster, "nodes": nodes, "shards": shards, "metadata_voters": status.metadata_voters, "undecided": status.metadata_error});
         writeln!(out, "{}", serde_json::to_string_pretty(&all)?)?;
     } else {
-        rows::print(&mut out, format, &NODE, &nodes)?;
-        if matches!(format, Format::Table | Format::Jsonl) {
-            rows::print(&mut out, format, &SHARD, &shards)?;
+        rows::print(&mut out, format, &NODE_COLUMNS, &nodes)?;
+        if matches!(format, OutputFormat::Table | OutputFormat::Jsonl) {
+            rows::print(&mut out, format, &SHARD_COLUMNS, &shards)?;
         } else {
-            // One table has no place for them: what is to be known of them is told beside it.
+            // These formats hold a single table, so report unhealthy shards on stderr.
             for shard in shards.iter().filter(|shard| shard["state"] != "fine") {
                 let state = shard["state"].as_str().unwrap_or_default();
-                writeln!(std::io::stderr(), "shard {}: {}", shard["shard"], printable(state))?;
+                writeln!(std::io::stderr(), "shard {}: {}", shard["shard"], escape_control_chars(state))?;
             }
         }
     }
-    match verdict(&status) {
+    match describe_problems(&status) {
         None => Ok(()),
-        Some(why) => Err(Exit::Failed(why).into()),
+        Some(reason) => Err(ExitError::Failed(reason).into()),
     }
 }
 
-/// What is wrong with a cluster, if anything is, and the way out.
-fn verdict(status: &Status) -> Option<String> {
-    let (troubled, others): (Vec<_>, Vec<_>) = status.shards.iter().partition(|s| status.trouble(s).is_some());
-    let weak = others.iter().filter(|s| s.stopped.is_some()).count();
-    let of = status.shards.len();
-    let is_only_full = |s: &&ShardStatus| status.trouble(&ShardStatus { stalled: BTreeMap::new(), ..(*s).clone() }).is_none();
-    let nor_read = if troubled.iter().all(is_only_full) { "" } else { " or read" };
-    let troubled = (!troubled.is_empty()).then(|| format!("{} of {of} shards cannot be written{nor_read}", troubled.len()));
-    let weak = (weak > 0).then(|| {
+/// Describes the cluster's problems and their remedies. Returns `None` if the cluster is healthy.
+fn describe_problems(status: &ClusterStatus) -> Option<String> {
+    let (unavailable, others): (Vec<_>, Vec<_>) = status.shards.iter().partition(|s| status.unavailable_reason(s).is_some());
+    let degraded = others.iter().filter(|s| s.stopped.is_some()).count();
+    let total = status.shards.len();
+    let is_only_stalled = |s: &&ShardStatus| status.unavailable_reason(&ShardStatus { stalled: BTreeMap::new(), ..(*s).clone() }).is_none();
+    let and_reads = if unavailable.iter().all(is_only_stalled) { "" } else { " and reads" };
+    let unavailable =
+        (!unavailable.is_empty()).then(|| format!("{} of {total} shards are unavailable for writes{and_reads}", unavailable.len()));
+    let degraded = (degraded > 0).then(|| {
         format!(
-            "{weak} of {of} shards go on without a replica that has stopped, and may lose their majority with the next node that ends. Stop the \
-             node that is named, remove shards/SHARD from its data directory and start it: the replica is made anew from the others"
+            "{degraded} of {total} shards have a stopped replica and may lose quorum if another node fails. Stop the affected node, remove shards/SHARD from its data directory and restart it; the replica is then rebuilt from the others"
         )
     });
     let stalled: BTreeSet<&str> = status.shards.iter().flat_map(|s| s.stalled.keys()).map(String::as_str).collect();
     let stalled = (!stalled.is_empty()).then(|| {
         format!(
-            "no room for writes on {}: make room there before another node is stopped, or move shards away with 'alluvium cluster move'",
+            "writes are stalled on {}: free up space there before stopping another node, or move shards away with 'alluvium cluster move'",
             Vec::from_iter(stalled).join(" ")
         )
     });
-    let undecided = status.undecided.as_ref().map(|why| {
+    let metadata_problem = status.metadata_error.as_ref().map(|reason| {
         format!(
-            "no new table, column, database, token or move can be decided: {why}. Start the storage nodes that do not answer; if they are \
-             gone for ever: alluvium cluster recover --accept-loss metadata"
+            "metadata changes (tables, columns, databases, tokens, shard moves) are unavailable: {reason}. Start the unresponsive storage nodes; if they are permanently lost, run: alluvium cluster recover --accept-loss metadata"
         )
     });
-    let all: Vec<String> = troubled.into_iter().chain(weak).chain(stalled).chain(undecided).collect();
-    (!all.is_empty()).then(|| all.join("\n"))
+    let problems: Vec<String> = unavailable.into_iter().chain(degraded).chain(stalled).chain(metadata_problem).collect();
+    (!problems.is_empty()).then(|| problems.join("\n"))
 }
 
-const NODE: Columns = Columns {
-    shown: &[Text("node"), Text("roles"), Text("state"), Number("leads"), Number("holds"), Text("http"), Text("rpc"), Text("version")],
-    spare: &["rpc", "version", "http"],
-    more: &[Text("id"), Number("incarnation")],
+const NODE_COLUMNS: OutputSchema = OutputSchema {
+    table_columns: &[
+        Text("node"),
+        Text("roles"),
+        Text("state"),
+        Number("leads"),
+        Number("holds"),
+        Text("http"),
+        Text("rpc"),
+        Text("version"),
+    ],
+    hide_first: &["rpc", "version", "http"],
+    extra_columns: &[Text("id"), Number("incarnation")],
 };
-const SHARD: Columns = Columns {
-    shown: &[Number("shard"), Text("leader"), Text("replicas"), Number("term"), Number("applied"), Number("rows_in_memory"), Text("state")],
-    spare: &["rows_in_memory", "term", "applied"],
-    more: &[Text("placed"), Number("wal_bytes")],
+const SHARD_COLUMNS: OutputSchema = OutputSchema {
+    table_columns: &[
+        Number("shard"),
+        Text("leader"),
+        Text("replicas"),
+        Number("term"),
+        Number("applied"),
+        Number("rows_in_memory"),
+        Text("state"),
+    ],
+    hide_first: &["rows_in_memory", "term", "applied"],
+    extra_columns: &[Text("placed"), Number("wal_bytes")],
 };
 
-fn nodes_of(status: &Status) -> Vec<Value> {
-    let shown = |node: &NodeStatus| match (node.state.as_str(), node.answers) {
+fn node_rows(status: &ClusterStatus) -> Vec<Value> {
+    let state_label = |node: &NodeStatus| match (node.state.as_str(), node.is_responsive) {
         ("gone", _) => "gone".to_owned(),
         ("active", true) => "ready".to_owned(),
         (state, true) => state.to_owned(),
@@ -265,33 +286,35 @@ fn nodes_of(status: &Status) -> Vec<Value> {
     let row = |n: &NodeStatus| {
         let leads = status.shards.iter().filter(|s| s.leader.as_deref() == Some(&n.name)).count();
         let holds = status.shards.iter().filter(|s| s.replicas.contains(&n.name)).count();
-        let keeps = n.is_storage() || leads + holds > 0;
+        let stores_shards = n.is_storage() || leads + holds > 0;
         json!({
-            "node": n.name, "roles": n.roles, "state": shown(n), "leads": keeps.then_some(leads), "holds": keeps.then_some(holds),
+            "node": n.name, "roles": n.roles, "state": state_label(n), "leads": stores_shards.then_some(leads), "holds": stores_shards.then_some(holds),
             "http": n.http, "rpc": n.rpc, "version": n.version, "id": n.id, "incarnation": n.incarnation,
         })
     };
-    // One that came back on an empty disk took the name of the one before.
+    // Hide dead nodes whose name was reused by a node that rejoined with an empty disk.
     let is_replaced = |n: &&NodeStatus| n.state == "gone" && status.nodes.iter().any(|other| other.name == n.name && other.state != "gone");
     status.nodes.iter().filter(|n| !is_replaced(n)).map(row).collect()
 }
 
-fn shards_of(status: &Status) -> Vec<Value> {
+fn shard_rows(status: &ClusterStatus) -> Vec<Value> {
     let row = |s: &ShardStatus| {
-        let mut placed = s.placed.clone();
-        placed.sort();
+        let mut placement = s.placement.clone();
+        placement.sort();
         let mut replicas = s.replicas.clone();
         replicas.sort();
-        let state = match (status.trouble(s), &s.stopped, &s.leader) {
-            (Some(trouble), ..) => trouble,
-            (None, Some(why), _) => format!("a replica has stopped: {why}"),
-            (None, None, _) if let Some(stalls) = s.stalls() => format!("a replica has no room: {stalls}"),
-            (None, None, Some(leader)) if placed != replicas || !placed.contains(leader) => format!("moves to {}", s.placed.join(" ")),
+        let state = match (status.unavailable_reason(s), &s.stopped, &s.leader) {
+            (Some(problem), ..) => problem,
+            (None, Some(reason), _) => format!("replica stopped: {reason}"),
+            (None, None, _) if let Some(stalls) = s.describe_stalls() => format!("replica stalled: {stalls}"),
+            (None, None, Some(leader)) if placement != replicas || !placement.contains(leader) => {
+                format!("moving to {}", s.placement.join(" "))
+            }
             (None, None, _) => "fine".to_owned(),
         };
         json!({
             "shard": s.shard, "leader": s.leader, "replicas": replicas.join(" "), "term": s.term, "applied": s.applied,
-            "rows_in_memory": s.rows_in_memory, "state": state, "placed": s.placed.join(" "), "wal_bytes": s.wal_bytes,
+            "rows_in_memory": s.rows_in_memory, "state": state, "placed": s.placement.join(" "), "wal_bytes": s.wal_bytes,
         })
     };
     status.shards.iter().map(row).collect()
@@ -299,174 +322,182 @@ fn shards_of(status: &Status) -> Vec<Value> {
 
 pub(super) async fn move_shard(args: MoveArgs) -> anyhow::Result<()> {
     #[derive(serde::Deserialize)]
-    struct Answer {
-        /// A node of an earlier version does not say.
+    struct MoveResponse {
+        /// Older servers omit this field.
         #[serde(default)]
         leads_already: bool,
     }
     let MoveArgs { shard, node, from, server } = args;
-    let client = server.client()?;
-    let asked = serde_json::json!({"shard": shard, "to": node, "from": from});
-    let Answer { leads_already } = serde_json::from_slice(&post(&client, "/cluster/v1/move", asked).await?)?;
-    let told = match leads_already {
-        true => format!("{node} leads shard {shard} already"),
-        false => format!("shard {shard} is on its way to {node}: 'alluvium cluster status' shows it"),
+    let client = server.into_client()?;
+    let request = serde_json::json!({"shard": shard, "to": node, "from": from});
+    let MoveResponse { leads_already } = serde_json::from_slice(&post(&client, "/cluster/v1/move", request).await?)?;
+    let message = match leads_already {
+        true => format!("{node} is already the leader of shard {shard}"),
+        false => format!("moving shard {shard} to {node}; run 'alluvium cluster status' to see progress"),
     };
-    Ok(writeln!(std::io::stderr(), "{told}")?)
+    Ok(writeln!(std::io::stderr(), "{message}")?)
 }
 
 pub(super) async fn split(args: SplitArgs) -> anyhow::Result<()> {
     #[derive(serde::Deserialize)]
-    struct Answer {
+    struct SplitResponse {
         new_shard: u32,
     }
-    let client = args.server.client()?;
+    let client = args.server.into_client()?;
     let mut err = std::io::stderr();
-    let asked = serde_json::json!({"shard": args.shard, "at": args.at.map(|at| at.to_string())});
-    let Answer { new_shard } = serde_json::from_slice(&post(&client, "/cluster/v1/split", asked).await?)?;
+    let request = serde_json::json!({"shard": args.shard, "at": args.at.map(|at| at.to_string())});
+    let SplitResponse { new_shard } = serde_json::from_slice(&post(&client, "/cluster/v1/split", request).await?)?;
     if !args.wait {
-        return Ok(writeln!(err, "shard {} gives a part to shard {new_shard}: 'alluvium cluster status' shows it", args.shard)?);
+        return Ok(writeln!(
+            err,
+            "splitting shard {} (new shard: {new_shard}); run 'alluvium cluster status' to see progress",
+            args.shard
+        )?);
     }
-    let bar = ProgressBar::new_spinner().with_message(format!("shard {} gives a part to shard {new_shard}", args.shard));
-    bar.enable_steady_tick(LOOK_AGAIN / 4);
-    while !status_at(&client).await?.shards.iter().any(|s| s.shard == new_shard && s.leader.is_some()) {
-        tokio::time::sleep(LOOK_AGAIN).await;
+    let bar = ProgressBar::new_spinner().with_message(format!("splitting shard {} (new shard: {new_shard})", args.shard));
+    bar.enable_steady_tick(POLL_INTERVAL / 4);
+    while !fetch_status(&client).await?.shards.iter().any(|s| s.shard == new_shard && s.leader.is_some()) {
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     bar.finish_and_clear();
-    Ok(writeln!(err, "shard {} has given a part to shard {new_shard}", args.shard)?)
+    Ok(writeln!(err, "shard {} was split (new shard: {new_shard})", args.shard)?)
 }
 
 pub(super) async fn drain(args: DrainArgs) -> anyhow::Result<()> {
-    let client = args.server.client()?;
+    let client = args.server.into_client()?;
     let mut err = std::io::stderr();
     post(&client, "/cluster/v1/drain", serde_json::json!({"node": args.node, "stop": args.stop})).await?;
     if args.stop {
-        return Ok(writeln!(err, "{} takes part again", args.node)?);
+        return Ok(writeln!(err, "drain cancelled; {} is active again", args.node)?);
     }
     if !args.wait {
-        return Ok(writeln!(err, "{} gives away what it holds: 'alluvium cluster status' shows how far it is", args.node)?);
+        return Ok(writeln!(err, "draining {}; run 'alluvium cluster status' to see progress", args.node)?);
     }
-    let (mut bar, mut told, mut looks_active) = (None::<ProgressBar>, None, 0);
+    let (mut bar, mut last_reported, mut active_polls) = (None::<ProgressBar>, None, 0);
     loop {
-        let status = status_at(&client).await?;
-        let left = status.held_by(&args.node).count() as u64;
+        let status = fetch_status(&client).await?;
+        let remaining = status.shards_on(&args.node).count() as u64;
         let bar = bar.get_or_insert_with(|| {
-            let template = "{prefix} {wide_bar} {pos} of {len} shards have left · {elapsed}";
-            ProgressBar::new(left)
+            let template = "{prefix} {wide_bar} {pos} of {len} shards moved · {elapsed}";
+            ProgressBar::new(remaining)
                 .with_prefix(args.node.clone())
                 .with_style(ProgressStyle::with_template(template).expect("the template is constant"))
         });
-        bar.set_position(bar.length().unwrap_or(left).saturating_sub(left));
-        if status.does_without(&args.node) {
+        bar.set_position(bar.length().unwrap_or(remaining).saturating_sub(remaining));
+        if status.is_removable(&args.node) {
             bar.finish_and_clear();
-            return Ok(writeln!(err, "{} holds nothing any more: it can be taken out", args.node)?);
+            return Ok(writeln!(err, "{} is drained and can be removed", args.node)?);
         }
         let is_active = status.nodes.iter().any(|node| node.name == args.node && node.state == "active");
-        looks_active = if is_active { looks_active + 1 } else { 0 };
-        if looks_active == LOOKS_UNTIL_SURE {
+        active_polls = if is_active { active_polls + 1 } else { 0 };
+        if active_polls == POLLS_TO_CONFIRM_CANCEL {
             bar.finish_and_clear();
-            return Err(
-                Exit::Failed(format!("the drain of {} was stopped: it takes part again, and holds {left} shards", args.node)).into()
-            );
+            return Err(ExitError::Failed(format!(
+                "drain of {} was cancelled; the node is active again and holds {remaining} shards",
+                args.node
+            ))
+            .into());
         }
-        let waits_for = status.undecided.or_else(|| (left == 0).then(|| format!("{} has yet to leave the metadata group", args.node)));
-        if let Some(why) = waits_for.as_ref().filter(|_| waits_for != told) {
-            bar.suspend(|| writeln!(err, "waiting: {why}"))?;
+        let blocker =
+            status.metadata_error.or_else(|| (remaining == 0).then(|| format!("{} is still a member of the metadata group", args.node)));
+        if let Some(reason) = blocker.as_ref().filter(|_| blocker != last_reported) {
+            bar.suspend(|| writeln!(err, "waiting: {reason}"))?;
         }
-        told = waits_for;
-        tokio::time::sleep(LOOK_AGAIN).await;
+        last_reported = blocker;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 pub(super) async fn hand_over(args: HandOverArgs) -> anyhow::Result<()> {
-    let client = args.server.client()?;
+    let client = args.server.into_client()?;
     let timeout_ms = u64::try_from(args.timeout.0.as_millis())?;
-    let asked = post(&client, "/cluster/v1/hand_over", serde_json::json!({"timeout_ms": timeout_ms}));
-    // A node that is just starting takes connections before it answers.
-    match tokio::time::timeout(args.timeout.0 + HAND_OVER_SLACK, asked).await {
-        Ok(handed_over) => handed_over?,
-        Err(_) => anyhow::bail!("{} did not answer in time: it may be starting or stopping", client.url()),
+    let request = post(&client, "/cluster/v1/hand_over", serde_json::json!({"timeout_ms": timeout_ms}));
+    // A node that is starting accepts connections before it can respond.
+    match tokio::time::timeout(args.timeout.0 + TRANSFER_TIMEOUT_GRACE, request).await {
+        Ok(result) => result?,
+        Err(_) => anyhow::bail!("timed out waiting for {}; the node may be starting or stopping", client.url()),
     };
-    Ok(writeln!(std::io::stderr(), "other nodes lead what this one led, and give nothing back for a minute")?)
+    Ok(writeln!(std::io::stderr(), "leadership transferred; this node will not be assigned leadership for one minute")?)
 }
 
 pub(super) async fn recover(args: RecoverArgs) -> anyhow::Result<()> {
-    let told = match (args.lost, args.data_dir) {
-        (Lost::Metadata, Some(dir)) => {
-            let _stopped = crate::commands::take_stopped(&dir)?;
-            told_of_metadata(&cluster::recover_stopped(Arc::new(RealDisk), &dir).await?, None)
+    let message = match (args.lost, args.data_dir) {
+        (RecoveryTarget::Metadata, Some(dir)) => {
+            let _lock = crate::commands::lock_stopped_data_dir(&dir)?;
+            format_metadata_recovery(&cluster::recover_metadata_offline(Arc::new(LocalFileSystem), &dir).await?, None)
         }
-        (Lost::Shard(_), Some(_)) => {
-            let why = "a shard is recovered by a running node: --data-dir is for the metadata";
-            return Err(Exit::Usage(why.to_owned()).into());
+        (RecoveryTarget::Shard(_), Some(_)) => {
+            let reason = "--data-dir applies only to metadata recovery; recover a shard through a running node with --url";
+            return Err(ExitError::Usage(reason.to_owned()).into());
         }
         (lost, None) => {
-            let client = args.server.client()?;
-            let asked = match lost {
-                Lost::Metadata => json!({"metadata": true, "accept_loss": args.accept_loss}),
-                Lost::Shard(shard) => json!({"shard": shard, "accept_loss": args.accept_loss}),
+            let client = args.server.into_client()?;
+            let request = match lost {
+                RecoveryTarget::Metadata => json!({"metadata": true, "accept_loss": args.accept_loss}),
+                RecoveryTarget::Shard(shard) => json!({"shard": shard, "accept_loss": args.accept_loss}),
             };
-            let answer = post(&client, "/cluster/v1/recover", asked).await?;
+            let response = post(&client, "/cluster/v1/recover", request).await?;
             match lost {
-                Lost::Metadata => told_of_metadata(&serde_json::from_slice(&answer)?, Some(client.url())),
-                Lost::Shard(_) => told(&serde_json::from_slice(&answer)?),
+                RecoveryTarget::Metadata => format_metadata_recovery(&serde_json::from_slice(&response)?, Some(client.url())),
+                RecoveryTarget::Shard(_) => format_shard_recovery(&serde_json::from_slice(&response)?),
             }
         }
     };
-    Ok(writeln!(std::io::stdout(), "{told}")?)
+    Ok(writeln!(std::io::stdout(), "{message}")?)
 }
 
-/// What was lost of the metadata, in words, and what is to do next, and where: at the server that was `asked`, or, if none was, at the
-/// stopped node once it runs.
-fn told_of_metadata(recovered: &RecoveredMetadata, asked: Option<&str>) -> String {
+/// Formats the result of a metadata recovery, including the commands that recover the affected
+/// shards. `server_url` is the node that performed the recovery, or `None` for offline recovery.
+fn format_metadata_recovery(recovered: &RecoveredMetadata, server_url: Option<&str>) -> String {
     let RecoveredMetadata { lost, node, entry, shards } = recovered;
-    let (next, at) = match asked {
+    let (next, url_flag) = match server_url {
         _ if shards.is_empty() => (String::new(), String::new()),
-        Some(url) => ("\nthese shards have lost their majority too, and can be recovered now:".to_owned(), format!(" --url {url}")),
-        None => (format!("\nthese shards have lost their majority too: start {node}, then recover them on its machine:"), String::new()),
+        Some(url) => ("\nthese shards have also lost quorum and can be recovered now:".to_owned(), format!(" --url {url}")),
+        None => (format!("\nthese shards have also lost quorum; start {node}, then recover them on its host:"), String::new()),
     };
-    let commands: String = shards.iter().map(|shard| format!("\n  alluvium cluster recover --accept-loss {shard}{at}")).collect();
+    let commands: String = shards.iter().map(|shard| format!("\n  alluvium cluster recover --accept-loss {shard}{url_flag}")).collect();
     format!(
-        "the metadata: given up on {}\nlost: what was decided after entry {entry} of its log, if anything was (databases, tables, columns, \
-         tokens made and revoked, places of shards)\nit goes on with what {node} has{next}{commands}",
+        "metadata: removed {}\nlost: any changes committed after log entry {entry} (databases, tables, columns, created and revoked tokens, shard placement)\nrecovered from the replica on {node}{next}{commands}",
         lost.join(", ")
     )
 }
 
-/// What was lost, in words.
-fn told(recovered: &Recovered) -> String {
-    let Recovered { shard, hash_start, hash_last, lost, node, held } = recovered;
+/// Formats the result of a shard recovery, including the data that was lost.
+fn format_shard_recovery(recovered: &ShardRecoveryReport) -> String {
+    let ShardRecoveryReport { shard, hash_start, hash_last, lost, node, log_end: held } = recovered;
     let range = format!("routing hashes {hash_start:016x} to {hash_last:016x}");
-    let lost = if lost.is_empty() { "no node".to_owned() } else { lost.join(", ") };
+    let lost = if lost.is_empty() { "no nodes".to_owned() } else { lost.join(", ") };
     match held {
-        None => format!("shard {shard}: given up on {lost}\nlost: every row of {range}\nit begins empty on {node}"),
+        None => format!("shard {shard}: removed {lost}\nlost: all rows with {range}\nrestarted empty on {node}"),
         Some(held) => {
             let until = match held.arrived_ns {
-                Some(ns) => format!("entry {} of its log, whose last write arrived at {}", held.index, Timestamp(ns).to_rfc3339()),
-                None => format!("entry {} of its log", held.index),
+                Some(ns) => format!("log entry {} (last write received at {})", held.index, Timestamp(ns).to_rfc3339()),
+                None => format!("log entry {}", held.index),
             };
-            format!("shard {shard}: given up on {lost}\nlost: what came after {until}, of {range}\nit goes on with what {node} has")
+            format!("shard {shard}: removed {lost}\nlost: writes after {until} for {range}\nrecovered from the replica on {node}")
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use cluster::Held;
+    use cluster::RecoveredLog;
 
     use super::*;
 
     #[test]
-    fn a_terminal_of_80_columns_has_room_for_who_leads_and_holds() {
-        let wide = |of: &Columns| of.sheet(&[of.shown.iter().map(|column| (column.name(), "x".repeat(12))).collect()]);
-        let nodes = wide(&NODE);
-        assert_eq!(nodes.draw_table(&mut Vec::new(), Some(80)).unwrap(), ["http", "rpc", "version"]);
-        let shards = wide(&SHARD);
-        assert_eq!(shards.draw_table(&mut Vec::new(), Some(80)).unwrap(), ["term", "rows_in_memory"]);
+    fn status_tables_keep_leader_and_replica_columns_at_width_80() {
+        let wide = |columns: &OutputSchema| {
+            columns.to_table(&[columns.table_columns.iter().map(|column| (column.name(), "x".repeat(12))).collect()])
+        };
+        let nodes = wide(&NODE_COLUMNS);
+        assert_eq!(nodes.render_grid(&mut Vec::new(), Some(80)).unwrap(), ["http", "rpc", "version"]);
+        let shards = wide(&SHARD_COLUMNS);
+        assert_eq!(shards.render_grid(&mut Vec::new(), Some(80)).unwrap(), ["term", "rows_in_memory"]);
     }
 
     #[test]
-    fn a_node_without_the_role_of_storage_shows_what_it_still_holds() {
+    fn non_storage_node_shows_its_remaining_replicas() {
         let node = |name: &str, roles: &str| {
             json!({
                 "name": name, "id": name, "roles": roles, "http": "", "rpc": "", "state": "active", "answers": true, "incarnation": 1,
@@ -481,42 +512,51 @@ mod tests {
                 "rows_in_memory": 0, "wal_bytes": 0, "stopped": null,
             }],
         });
-        let status: Status = serde_json::from_value(status).unwrap();
-        let shown: Vec<Value> = nodes_of(&status).iter().map(|n| json!([n["leads"], n["holds"]])).collect();
-        assert_eq!(shown, [json!([1, 1]), json!([0, 1]), json!([null, null])]);
+        let status: ClusterStatus = serde_json::from_value(status).unwrap();
+        let counts: Vec<Value> = node_rows(&status).iter().map(|n| json!([n["leads"], n["holds"]])).collect();
+        assert_eq!(counts, [json!([1, 1]), json!([0, 1]), json!([null, null])]);
     }
 
     #[test]
-    fn what_is_lost_is_a_shard_or_the_metadata() {
-        assert_eq!("metadata".parse(), Ok(Lost::Metadata));
-        assert_eq!("17".parse(), Ok(Lost::Shard(17)));
-        assert!("all".parse::<Lost>().unwrap_err().contains("'metadata'"));
+    fn recovery_target_is_a_shard_id_or_metadata() {
+        assert_eq!("metadata".parse(), Ok(RecoveryTarget::Metadata));
+        assert_eq!("17".parse(), Ok(RecoveryTarget::Shard(17)));
+        assert!("all".parse::<RecoveryTarget>().unwrap_err().contains("'metadata'"));
     }
 
     #[test]
-    fn who_has_recovered_the_metadata_is_told_which_shards_are_next_and_where() {
+    fn metadata_recovery_report_lists_shard_recovery_commands() {
         let mut recovered = RecoveredMetadata { lost: vec!["s1".into(), "s2".into()], node: "s3".into(), entry: 41, shards: vec![0, 2] };
-        let told = told_of_metadata(&recovered, Some("http://s3:2558"));
-        assert!(told.starts_with("the metadata: given up on s1, s2\nlost: what was decided after entry 41 of its log"), "{told}");
+        let message = format_metadata_recovery(&recovered, Some("http://s3:2558"));
+        assert!(message.starts_with("the metadata: given up on s1, s2\nlost: what was decided after entry 41 of its log"), "{message}");
         let next = [0, 2].map(|shard| format!("\n  alluvium cluster recover --accept-loss {shard} --url http://s3:2558")).concat();
-        assert!(told.ends_with(&next), "{told}");
-        let told = told_of_metadata(&recovered, None);
-        assert!(told.contains("start s3, then recover them on its machine:\n  alluvium cluster recover --accept-loss 0\n"), "{told}");
+        assert!(message.ends_with(&next), "{message}");
+        let message = format_metadata_recovery(&recovered, None);
+        assert!(message.contains("start s3, then recover them on its machine:\n  alluvium cluster recover --accept-loss 0\n"), "{message}");
         recovered.shards.clear();
-        assert!(told_of_metadata(&recovered, None).ends_with("it goes on with what s3 has"));
+        assert!(format_metadata_recovery(&recovered, None).ends_with("it goes on with what s3 has"));
     }
 
     #[test]
-    fn what_is_lost_is_told_exactly() {
-        let held = Some(Held { index: 42, arrived_ns: Some(1_780_000_000_000_000_007) });
-        let mut recovered =
-            Recovered { shard: 3, hash_start: 0, hash_last: u64::MAX / 2, lost: vec!["s1".into(), "s2".into()], node: "s3".into(), held };
+    fn shard_recovery_report_states_exact_data_loss() {
+        let held = Some(RecoveredLog { index: 42, arrived_ns: Some(1_780_000_000_000_000_007) });
+        let mut recovered = ShardRecoveryReport {
+            shard: 3,
+            hash_start: 0,
+            hash_last: u64::MAX / 2,
+            lost: vec!["s1".into(), "s2".into()],
+            node: "s3".into(),
+            log_end: held,
+        };
         assert_eq!(
-            told(&recovered),
+            format_shard_recovery(&recovered),
             "shard 3: given up on s1, s2\nlost: what came after entry 42 of its log, whose last write arrived at \
              2026-05-28T20:26:40.000000007Z, of routing hashes 0000000000000000 to 7fffffffffffffff\nit goes on with what s3 has"
         );
-        recovered.held = None;
-        assert!(told(&recovered).contains("lost: every row of routing hashes 0000000000000000 to 7fffffffffffffff\nit begins empty on s3"));
+        recovered.log_end = None;
+        assert!(
+            format_shard_recovery(&recovered)
+                .contains("lost: every row of routing hashes 0000000000000000 to 7fffffffffffffff\nit begins empty on s3")
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! The process of one node of a cluster on this machine: whether it runs, is ready or has ended, and its end.
+//! Child process of one development cluster node: liveness, readiness and shutdown.
 
 use std::fs::File;
 use std::os::unix::process::ExitStatusExt;
@@ -10,54 +10,56 @@ use serde::Deserialize;
 use tokio::net::TcpStream;
 use tokio::process::Child;
 
-use super::live::State;
+use super::live::ProcessState;
 use super::members::Member;
-use crate::exit::Exit;
+use crate::exit::ExitError;
 
-/// How long nodes may take to end once they are told to, in which they hand over, drain and close; beyond it they are killed.
-const END_WITHIN: Duration = Duration::from_secs(40);
-/// The last lines of a node's log that are shown when it does not start.
-const SHOWN_LOG_LINES: usize = 12;
+/// Time allowed for a graceful shutdown (leadership transfer, drain and close) before the node is
+/// killed.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(40);
+/// Number of trailing log lines shown when a node fails to start.
+const LOG_TAIL_LINES: usize = 12;
 
-/// One node and its process.
-pub(super) struct Running {
+/// A development cluster node and its child process.
+pub(super) struct NodeProcess {
     pub(super) member: Member,
     pub(super) child: Option<Child>,
-    pub(super) ended: Option<ExitStatus>,
+    pub(super) exit_status: Option<ExitStatus>,
 }
 
-impl Running {
-    pub(super) fn state(&self) -> State {
-        match self.ended {
-            Some(status) => State::Ended(how(status)),
-            None => State::Running,
+impl NodeProcess {
+    pub(super) fn state(&self) -> ProcessState {
+        match self.exit_status {
+            Some(status) => ProcessState::Exited(describe_exit(status)),
+            None => ProcessState::Running,
         }
     }
 
-    /// Whether it has ended since it was last asked.
-    pub(super) fn has_ended(&mut self) -> anyhow::Result<bool> {
+    /// Returns whether the process has exited since the previous call.
+    pub(super) fn poll_exited(&mut self) -> anyhow::Result<bool> {
         let Some(child) = &mut self.child else { return Ok(false) };
         if let Some(status) = child.try_wait()? {
             self.child = None;
-            self.ended = Some(status);
+            self.exit_status = Some(status);
             return Ok(true);
         }
         Ok(false)
     }
 
-    /// Whether its file says that it is; an error if it has ended instead.
+    /// Returns whether the current process has written its `node.json`. Fails if the process has
+    /// exited.
     pub(super) fn is_ready(&mut self) -> anyhow::Result<bool> {
         #[derive(Deserialize)]
         struct NodeFile {
             pid: u32,
         }
-        if self.has_ended()? || self.child.is_none() {
-            let how = self.ended.map(how).unwrap_or_default();
+        if self.poll_exited()? || self.child.is_none() {
+            let exit_description = self.exit_status.map(describe_exit).unwrap_or_default();
             let log = std::fs::read_to_string(&self.member.log).unwrap_or_default();
             let lines: Vec<&str> = log.lines().collect();
-            let last = lines[lines.len().saturating_sub(SHOWN_LOG_LINES)..].join("\n  ");
-            return Err(Exit::Failed(format!(
-                "{} {how} before it was ready; {} ends with\n  {last}",
+            let log_tail = lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n  ");
+            return Err(ExitError::Failed(format!(
+                "{} {exit_description} before it was ready; last lines of {}:\n  {log_tail}",
                 self.member.id,
                 self.member.log.display()
             ))
@@ -67,35 +69,35 @@ impl Running {
         Ok(file.and_then(|file| serde_json::from_reader::<_, NodeFile>(file).ok()).is_some_and(|node| node.pid == self.member.pid))
     }
 
-    /// Whether it has come so far that it takes connections: it answers them that it is starting.
-    pub(super) async fn listens(&self) -> bool {
+    /// Returns whether the node accepts connections, which it does while it is still starting.
+    pub(super) async fn is_listening(&self) -> bool {
         TcpStream::connect(&self.member.http).await.is_ok()
     }
 
-    /// Tells it to end, and sees to it that it does.
-    pub(super) async fn end(&mut self) {
+    /// Sends SIGTERM and waits for the process to exit. Kills it after `SHUTDOWN_TIMEOUT`.
+    pub(super) async fn stop(&mut self) {
         let Some(mut child) = self.child.take() else { return };
         if let Some(pid) = child.id().and_then(|pid| Pid::from_raw(pid.cast_signed())) {
-            // It may have ended by itself.
+            // The process may have exited already.
             let _ = kill_process(pid, Signal::TERM);
         }
-        let ended = match tokio::time::timeout(END_WITHIN, child.wait()).await {
-            Ok(ended) => ended,
+        let exit_status = match tokio::time::timeout(SHUTDOWN_TIMEOUT, child.wait()).await {
+            Ok(exit_status) => exit_status,
             Err(_) => {
                 let _ = child.start_kill();
                 child.wait().await
             }
         };
-        self.ended = ended.ok();
+        self.exit_status = exit_status.ok();
     }
 }
 
-/// How a process ended, in words.
-pub(super) fn how(status: ExitStatus) -> String {
+/// Describes an exit status as a verb phrase, such as "was killed".
+pub(super) fn describe_exit(status: ExitStatus) -> String {
     match (status.signal(), status.code()) {
         (Some(9), _) => "was killed".to_owned(),
-        (Some(signal), _) => format!("was ended by signal {signal}"),
-        (None, Some(0)) => "has stopped".to_owned(),
+        (Some(signal), _) => format!("was terminated by signal {signal}"),
+        (None, Some(0)) => "stopped".to_owned(),
         (None, code) => format!("failed with exit code {}", code.unwrap_or(-1)),
     }
 }

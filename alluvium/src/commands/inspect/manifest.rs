@@ -1,4 +1,4 @@
-//! `alluvium inspect manifest`: every live Parquet file, with all that the manifest says of it.
+//! `alluvium inspect manifest`: lists the live Parquet files with their manifest metadata.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -6,17 +6,17 @@ use std::sync::Arc;
 use model::Catalog;
 use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
-use storage::disk::{Disk, RealDisk};
-use storage::manifest::{self, FileMeta, Found, Manifest};
+use storage::disk::{FileSystem, LocalFileSystem};
+use storage::manifest::{self, FileMeta, Manifest, ManifestLocation};
 
-use super::{PathArgs, time_text};
+use super::{PathArgs, format_timestamp};
+use crate::commands::print_line;
 use crate::commands::rows::Column::{Number, Text};
-use crate::commands::rows::{self, Columns, Format};
-use crate::commands::say;
-use crate::exit::Exit;
+use crate::commands::rows::{self, OutputFormat, OutputSchema};
+use crate::exit::ExitError;
 
-const COLUMNS: Columns = Columns {
-    shown: &[
+const COLUMNS: OutputSchema = OutputSchema {
+    table_columns: &[
         Number("shard"),
         Text("database"),
         Text("table"),
@@ -26,8 +26,8 @@ const COLUMNS: Columns = Columns {
         Text("max_time"),
         Text("file"),
     ],
-    spare: &["max_time", "min_time", "bytes"],
-    more: &[
+    hide_first: &["max_time", "min_time", "bytes"],
+    extra_columns: &[
         Text("checksum"),
         Number("database_id"),
         Number("from_index"),
@@ -40,51 +40,51 @@ const COLUMNS: Columns = Columns {
 };
 
 pub(super) fn run(args: &PathArgs) -> anyhow::Result<()> {
-    let (dir, found) = if args.path.is_file() {
-        // A copy may have any name.
+    let (dir, manifests) = if args.path.is_file() {
+        // Accept any file name, since this may be a copy of a manifest.
         let (dir, bytes) =
-            (super::folder_of(&args.path), RealDisk.read(&args.path).map_err(|e| storage::Error::io("read", &args.path, e))?);
-        (dir, vec![Found { dir: dir.to_owned(), manifest: Manifest::decode(&args.path, &bytes) }])
+            (super::parent_dir(&args.path), LocalFileSystem.read(&args.path).map_err(|e| storage::Error::io("read", &args.path, e))?);
+        (dir, vec![ManifestLocation { dir: dir.to_owned(), manifest: Manifest::decode(&args.path, &bytes) }])
     } else {
-        (args.path.as_path(), manifest::find(&RealDisk, &args.path)?)
+        (args.path.as_path(), manifest::find_manifests(&LocalFileSystem, &args.path)?)
     };
-    // A shard has a manifest from its first flush on.
+    // A shard has no manifest until its first flush, so a valid data directory may contain none.
     let is_data_dir = dir.join("shards").is_dir() || dir.join("identity").is_file();
     anyhow::ensure!(
-        is_data_dir || !found.is_empty(),
-        "there is no manifest in {}: name a data directory or a shard's folder",
+        is_data_dir || !manifests.is_empty(),
+        "no manifest found in {}; expected a data directory or a shard directory",
         dir.display()
     );
-    // A lone shard's folder has only the names of its own folders.
-    let disk: Arc<dyn Disk> = Arc::new(RealDisk);
-    let catalog = if is_data_dir { cluster::catalog_of(&disk, dir).unwrap_or_default() } else { Arc::default() };
+    // A standalone shard directory has no catalog, so names are derived from the file paths.
+    let disk: Arc<dyn FileSystem> = Arc::new(LocalFileSystem);
+    let catalog = if is_data_dir { cluster::read_catalog(&disk, dir).unwrap_or_default() } else { Arc::default() };
     let mut rows = Vec::new();
-    for shard in found {
+    for shard in manifests {
         let manifest = shard.manifest?;
-        let number = shard_of(&shard.dir);
-        // The manifest on disk hears of a dropped table some seconds later.
-        let live = manifest.files.values().filter(|file| !catalog.has_forgotten(file.table));
-        rows.extend(live.map(|file| row(&shard.dir, number, file, &catalog)));
+        let shard_id = shard_id_from_path(&shard.dir);
+        // The on-disk manifest learns of a dropped table only after a few seconds.
+        let live = manifest.files.values().filter(|file| !catalog.is_dropped(file.table));
+        rows.extend(live.map(|file| file_row(&shard.dir, shard_id, file, &catalog)));
     }
-    let unlisted = if is_data_dir && !args.path.is_file() { cluster::unlisted_shards(&disk, dir)? } else { Vec::new() };
-    // Damage counts for more than a reader that has gone away.
-    let printed = rows::print(&mut std::io::stdout().lock(), Format::or_usual(args.format), &COLUMNS, &rows);
-    for (path, what) in &unlisted {
-        say(std::io::stderr(), &format!("damaged  {}: {what}", path.display()))?;
+    let unlisted = if is_data_dir && !args.path.is_file() { cluster::find_shards_without_manifest(&disk, dir)? } else { Vec::new() };
+    // Defer the print error: reporting corruption takes precedence over a broken pipe.
+    let print_result = rows::print(&mut std::io::stdout().lock(), OutputFormat::or_default(args.format), &COLUMNS, &rows);
+    for (path, reason) in &unlisted {
+        print_line(std::io::stderr(), &format!("corrupt  {}: {reason}", path.display()))?;
     }
     match unlisted.len() {
-        0 => printed,
+        0 => print_result,
         _ => {
-            Err(Exit::Failed(format!("files are missing from this list: stop the node and run 'alluvium doctor {}'", dir.display())).into())
+            Err(ExitError::Failed(format!("the file list is incomplete; stop the node and run 'alluvium doctor {}'", dir.display())).into())
         }
     }
 }
 
-fn row(dir: &Path, shard: Option<u32>, file: &FileMeta, catalog: &Catalog) -> Value {
+fn file_row(dir: &Path, shard: Option<u32>, file: &FileMeta, catalog: &Catalog) -> Value {
     let path: PathBuf = dir.join(&file.path);
     let (database, table) = match catalog.table(file.table) {
         Some((database, table)) => (database.name.to_string(), table.name.to_string()),
-        None => names_of(&file.path),
+        None => names_from_path(&file.path),
     };
     json!({
         "path": path,
@@ -96,8 +96,8 @@ fn row(dir: &Path, shard: Option<u32>, file: &FileMeta, catalog: &Catalog) -> Va
         "shard": shard,
         "rows": file.rows,
         "bytes": file.bytes,
-        "min_time": time_text(file.min_time),
-        "max_time": time_text(file.max_time),
+        "min_time": format_timestamp(file.min_time),
+        "max_time": format_timestamp(file.max_time),
         "checksum": format!("{:016x}", file.checksum),
         "level": file.level,
         "from_index": file.from.0,
@@ -106,22 +106,23 @@ fn row(dir: &Path, shard: Option<u32>, file: &FileMeta, catalog: &Catalog) -> Va
     })
 }
 
-/// The shard's number, from its folder `shards/N/…`.
-fn shard_of(dir: &Path) -> Option<u32> {
+/// Extracts the shard ID from a path of the form `.../shards/N/...`.
+fn shard_id_from_path(dir: &Path) -> Option<u32> {
     let full = std::path::absolute(dir).ok()?;
     let mut parts = full.components().rev().map(|part| part.as_os_str().to_string_lossy().into_owned());
-    let mut below = None;
+    let mut child = None;
     parts.find_map(|part| {
-        let number = (part == "shards").then(|| below.as_ref().and_then(|name: &String| name.parse().ok())).flatten();
-        below = Some(part);
-        number
+        let shard_id = (part == "shards").then(|| child.as_ref().and_then(|name: &String| name.parse().ok())).flatten();
+        child = Some(part);
+        shard_id
     })
 }
 
-/// Database and table, as a file's folders name them; a name that was too long for a folder is shown cut.
-fn names_of(path: &str) -> (String, String) {
-    let mut folders = path.split('/').skip(1).map(|part| percent_decode_str(part).decode_utf8_lossy().into_owned());
-    (folders.next().unwrap_or_default(), folders.next().unwrap_or_default())
+/// Extracts the database and table names from a Parquet file's path. Names that were too long for a
+/// directory name are returned truncated.
+fn names_from_path(path: &str) -> (String, String) {
+    let mut components = path.split('/').skip(1).map(|part| percent_decode_str(part).decode_utf8_lossy().into_owned());
+    (components.next().unwrap_or_default(), components.next().unwrap_or_default())
 }
 
 #[cfg(test)]
@@ -129,9 +130,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_and_shards_are_read_from_folders() {
-        assert_eq!(names_of("parquet/home/Smart%20TV/day=2026-01-01/x.parquet"), ("home".to_owned(), "Smart TV".to_owned()));
-        assert_eq!(shard_of(Path::new("/var/lib/shards/data/shards/7/data")), Some(7));
-        assert_eq!(shard_of(Path::new("/tmp/elsewhere")), None);
+    fn names_and_shard_id_are_parsed_from_paths() {
+        assert_eq!(names_from_path("parquet/home/Smart%20TV/day=2026-01-01/x.parquet"), ("home".to_owned(), "Smart TV".to_owned()));
+        assert_eq!(shard_id_from_path(Path::new("/var/lib/shards/data/shards/7/data")), Some(7));
+        assert_eq!(shard_id_from_path(Path::new("/tmp/elsewhere")), None);
     }
 }

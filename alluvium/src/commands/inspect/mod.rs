@@ -1,6 +1,7 @@
-//! `alluvium inspect`: what a file of a data directory holds, and whether its checksums are right.
+//! `alluvium inspect`: prints the contents of storage files and verifies their checksums.
 //!
-//! It only reads, and a running node may go on meanwhile: what it writes at that moment may look unfinished.
+//! All subcommands are read-only and can be used while the node is running. Data that is being
+//! written at that moment may appear incomplete.
 
 mod manifest;
 mod parquet;
@@ -10,54 +11,54 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 
-use super::rows::Format;
+use super::rows::OutputFormat;
 
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  alluvium inspect manifest ./alluvium-data --format json\n  \
     alluvium inspect wal ./alluvium-data/shards/0/wal\n  alluvium inspect parquet FILE.parquet")]
 pub(super) struct InspectArgs {
     #[command(subcommand)]
-    what: What,
+    command: InspectCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
-    /// The live Parquet files of a data directory or of one shard
+enum InspectCommand {
+    /// List the live Parquet files of a data directory or shard
     #[command(after_help = "Examples:\n  alluvium inspect manifest ./alluvium-data --format json\n  \
         alluvium inspect manifest ./alluvium-data/shards/0")]
     Manifest(PathArgs),
-    /// The segments of a log: a data directory, a log's folder or one segment
+    /// List the WAL segments of a data directory, a WAL directory or a single segment file
     Wal(wal::WalArgs),
-    /// One Parquet file
-    #[command(after_help = "Examples:\n  alluvium inspect parquet FILE.parquet       'inspect manifest' lists the files")]
+    /// Show the columns and statistics of a Parquet file and verify its checksums
+    #[command(after_help = "Examples:\n  alluvium inspect parquet FILE.parquet    use 'inspect manifest' to list the files")]
     Parquet(PathArgs),
 }
 
 #[derive(Args, Debug)]
 struct PathArgs {
-    /// The file or folder
+    /// File or directory to inspect
     path: PathBuf,
 
-    /// How it is printed [default: table on a terminal, csv otherwise]
+    /// Output format [default: table on a terminal, otherwise csv]
     #[arg(long, value_name = "FORMAT")]
-    format: Option<Format>,
+    format: Option<OutputFormat>,
 }
 
 pub(super) fn run(args: &InspectArgs) -> anyhow::Result<()> {
-    match &args.what {
-        What::Manifest(args) => manifest::run(args),
-        What::Wal(args) => wal::run(args),
-        What::Parquet(args) => parquet::run(args),
+    match &args.command {
+        InspectCommand::Manifest(args) => manifest::run(args),
+        InspectCommand::Wal(args) => wal::run(args),
+        InspectCommand::Parquet(args) => parquet::run(args),
     }
 }
 
-/// Where a file is, also where only its name is given.
-fn folder_of(file: &Path) -> &Path {
-    file.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
+/// Returns the directory that contains `file`, or `.` for a bare file name.
+fn parent_dir(file: &Path) -> &Path {
+    file.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// Nanoseconds since 1970 as RFC 3339.
-fn time_text(ns: i64) -> String {
+/// Formats nanoseconds since the Unix epoch as RFC 3339.
+fn format_timestamp(ns: i64) -> String {
     let array = arrow::array::TimestampNanosecondArray::from(vec![ns]);
     let options = arrow::util::display::FormatOptions::new().with_timestamp_format(Some("%Y-%m-%dT%H:%M:%S%.fZ"));
     arrow::util::display::ArrayFormatter::try_new(&array, &options).map_or_else(|_| ns.to_string(), |f| f.value(0).to_string())

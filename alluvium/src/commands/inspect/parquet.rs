@@ -1,71 +1,72 @@
-//! `alluvium inspect parquet FILE`: columns, sizes, time span, and whether the checksums are right: those of its pages, and that of
-//! the manifest that names it. A file that others have written has neither.
+//! `alluvium inspect parquet FILE`: prints columns, sizes and time range, and verifies the page
+//! checksums and the file checksum recorded in the manifest. Files written by other tools have
+//! neither.
 
 use std::io::Write;
 
 use anyhow::Context;
 use serde_json::{Value, json};
-use storage::disk::RealDisk;
+use storage::disk::LocalFileSystem;
 use storage::parquet_file::{self, ColumnReport};
 
-use super::{PathArgs, time_text};
+use super::{PathArgs, format_timestamp};
 use crate::commands::rows::Column::{Number, Text};
-use crate::commands::rows::{self, Columns, Format};
-use crate::print::thousands;
+use crate::commands::rows::{self, OutputFormat, OutputSchema};
+use crate::print::format_thousands;
 
-const COLUMNS: Columns = Columns {
-    shown: &[Text("column"), Text("type"), Number("compressed_bytes"), Number("plain_bytes"), Number("nulls"), Text("encodings")],
-    spare: &["plain_bytes", "encodings"],
-    more: &[],
+const COLUMNS: OutputSchema = OutputSchema {
+    table_columns: &[Text("column"), Text("type"), Number("compressed_bytes"), Number("plain_bytes"), Number("nulls"), Text("encodings")],
+    hide_first: &["plain_bytes", "encodings"],
+    extra_columns: &[],
 };
 
 pub(super) fn run(args: &PathArgs) -> anyhow::Result<()> {
     let path = args.path.canonicalize().with_context(|| format!("could not open {}", args.path.display()))?;
-    anyhow::ensure!(!path.is_dir(), "{0} is a folder: 'alluvium inspect manifest {0}' lists its files", args.path.display());
-    let file = parquet_file::inspect(&RealDisk, &path)?;
-    let columns: Vec<Value> = file.columns.iter().map(column).collect();
+    anyhow::ensure!(!path.is_dir(), "{0} is a directory; run 'alluvium inspect manifest {0}' to list its files", args.path.display());
+    let file = parquet_file::inspect(&LocalFileSystem, &path)?;
+    let columns: Vec<Value> = file.columns.iter().map(column_row).collect();
     let mut out = std::io::stdout();
-    match Format::or_usual(args.format) {
-        Format::Json => {
-            let about = json!({
+    match OutputFormat::or_default(args.format) {
+        OutputFormat::Json => {
+            let summary = json!({
                 "path": args.path, "rows": file.rows, "row_groups": file.row_groups, "pages": file.pages, "bytes": file.bytes,
                 "checksum": format!("{:016x}", file.checksum),
-                "is_in_a_manifest": file.named.is_some(),
-                "min_time": file.times.map(|(min, _)| time_text(min)),
-                "max_time": file.times.map(|(_, max)| time_text(max)),
+                "is_in_a_manifest": file.manifest_entry.is_some(),
+                "min_time": file.times.map(|(min, _)| format_timestamp(min)),
+                "max_time": file.times.map(|(_, max)| format_timestamp(max)),
                 "columns": columns,
             });
-            writeln!(out, "{}", serde_json::to_string_pretty(&about)?)?;
+            writeln!(out, "{}", serde_json::to_string_pretty(&summary)?)?;
         }
         format => {
             rows::print(&mut out, format, &COLUMNS, &columns)?;
-            // Below a drawn table; a program that reads columns has no use for sentences.
-            let mut out: Box<dyn Write> = if format == Format::Table { Box::new(out) } else { Box::new(std::io::stderr()) };
-            let (rows, bytes) = (thousands(file.rows), thousands(file.bytes));
+            // Print the summary below a table. For machine-readable formats it goes to stderr.
+            let mut out: Box<dyn Write> = if format == OutputFormat::Table { Box::new(out) } else { Box::new(std::io::stderr()) };
+            let (rows, bytes) = (format_thousands(file.rows), format_thousands(file.bytes));
             writeln!(out, "{rows} rows · {} row groups · {bytes} bytes · checksum {:016x}", file.row_groups, file.checksum)?;
             if let Some((min, max)) = file.times {
-                writeln!(out, "times {} .. {}", time_text(min), time_text(max))?;
+                writeln!(out, "time range {} .. {}", format_timestamp(min), format_timestamp(max))?;
             }
-            let place = match file.named {
-                Some(_) => "it is what the manifest names, byte for byte",
-                None => "no manifest names it: it does not count",
+            let manifest_status = match file.manifest_entry {
+                Some(_) => "file matches its manifest entry",
+                None => "file is not referenced by any manifest, so it is not live",
             };
             match file.pages {
-                Some(pages) => writeln!(out, "the checksums of its {} pages are right; {place}", thousands(pages))?,
-                None => writeln!(out, "it carries no checksums of its own: it is no file of a data directory")?,
+                Some(pages) => writeln!(out, "checksums of all {} pages are valid; {manifest_status}", format_thousands(pages))?,
+                None => writeln!(out, "no page checksums: this file does not come from an alluvium data directory")?,
             }
         }
     }
     Ok(())
 }
 
-fn column(column: &ColumnReport) -> Value {
+fn column_row(column_row: &ColumnReport) -> Value {
     json!({
-        "column": column.name,
-        "type": column.kind,
-        "compressed_bytes": column.bytes,
-        "plain_bytes": column.uncompressed_bytes,
-        "nulls": column.nulls,
-        "encodings": column.encodings,
+        "column": column_row.name,
+        "type": column_row.kind,
+        "compressed_bytes": column_row.bytes,
+        "plain_bytes": column_row.uncompressed_bytes,
+        "nulls": column_row.nulls,
+        "encodings": column_row.encodings,
     })
 }

@@ -1,22 +1,23 @@
-//! `alluvium inspect wal`: the segments of a log, and whether their checksums are right.
+//! `alluvium inspect wal`: lists WAL segments and verifies their checksums.
 //!
-//! A log that a node writes to may look damaged to who reads it meanwhile. Real damage stays where it is, so only that is told.
+//! A WAL that is being written can appear corrupt to a concurrent reader. Real corruption stays at
+//! the same offset, so only errors that repeat are reported.
 
 use std::path::{Path, PathBuf};
 
 use clap::Args;
 use serde_json::{Value, json};
-use storage::disk::RealDisk;
-use storage::wal::{self, LogSurvey};
+use storage::disk::LocalFileSystem;
+use storage::wal::{self, WalReport};
 
-use crate::commands::doctor::logs_in;
+use crate::commands::doctor::list_wal_dirs;
+use crate::commands::print_line;
 use crate::commands::rows::Column::{Number, Text};
-use crate::commands::rows::{self, Columns, Format};
-use crate::commands::say;
-use crate::exit::Exit;
+use crate::commands::rows::{self, OutputFormat, OutputSchema};
+use crate::exit::ExitError;
 
-const COLUMNS: Columns = Columns {
-    shown: &[
+const COLUMNS: OutputSchema = OutputSchema {
+    table_columns: &[
         Text("segment"),
         Number("first"),
         Number("last"),
@@ -26,69 +27,75 @@ const COLUMNS: Columns = Columns {
         Number("bytes"),
         Text("state"),
     ],
-    spare: &["marks", "used_bytes", "bytes"],
-    more: &[Number("format"), Number("number"), Number("torn_bytes")],
+    hide_first: &["marks", "used_bytes", "bytes"],
+    extra_columns: &[Number("format"), Number("number"), Number("torn_bytes")],
 };
-/// Times that a log is read whose trouble is another one each time.
-const LOOKS: usize = 5;
+/// Maximum number of times to read a WAL that returns a different error each time.
+const MAX_READ_ATTEMPTS: usize = 5;
 
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  alluvium inspect wal ./alluvium-data\n  alluvium inspect wal ./alluvium-data/shards/0/wal")]
 pub(super) struct WalArgs {
-    /// A data directory, the folder of a log, or one segment of it
+    /// Data directory, WAL directory or single segment file
     path: PathBuf,
 
-    /// How it is printed [default: table on a terminal, csv otherwise]
+    /// Output format [default: table on a terminal, otherwise csv]
     #[arg(long, value_name = "FORMAT")]
-    format: Option<Format>,
+    format: Option<OutputFormat>,
 }
 
 pub(super) fn run(args: &WalArgs) -> anyhow::Result<()> {
-    let only = args.path.is_file().then(|| args.path.clone());
-    let dir = match &only {
-        Some(file) => super::folder_of(file).to_owned(),
+    let segment_filter = args.path.is_file().then(|| args.path.clone());
+    let dir = match &segment_filter {
+        Some(file) => super::parent_dir(file).to_owned(),
         None => args.path.clone(),
     };
-    anyhow::ensure!(dir.is_dir(), "{} is neither a folder nor a file", args.path.display());
-    let logs = match logs_in(&dir)? {
+    anyhow::ensure!(dir.is_dir(), "{} is not a file or directory", args.path.display());
+    let logs = match list_wal_dirs(&dir)? {
         none if none.is_empty() => vec![dir],
         logs => logs,
     };
     let mut rows = Vec::new();
-    let mut damage = Vec::new();
+    let mut corruption = Vec::new();
     for log in &logs {
-        let survey = settled(log, || wal::survey(&RealDisk, log))?;
-        rows.extend(survey.segments.iter().filter(|s| only.as_ref().is_none_or(|only| only.file_name() == s.path.file_name())).map(row));
-        damage.extend(survey.damage);
+        let report = inspect_until_stable(log, || wal::inspect(&LocalFileSystem, log))?;
+        rows.extend(
+            report
+                .segments
+                .iter()
+                .filter(|s| segment_filter.as_ref().is_none_or(|segment_filter| segment_filter.file_name() == s.path.file_name()))
+                .map(segment_row),
+        );
+        corruption.extend(report.corruption);
     }
-    anyhow::ensure!(!rows.is_empty() || !damage.is_empty(), "there is no segment of a log in {}", args.path.display());
-    // Damage counts for more than a reader that has gone away.
-    let printed = rows::print(&mut std::io::stdout().lock(), Format::or_usual(args.format), &COLUMNS, &rows);
-    for error in &damage {
-        say(std::io::stderr(), &format!("damaged  {error}"))?;
+    anyhow::ensure!(!rows.is_empty() || !corruption.is_empty(), "no WAL segments found in {}", args.path.display());
+    // Defer the print error: reporting corruption takes precedence over a broken pipe.
+    let print_result = rows::print(&mut std::io::stdout().lock(), OutputFormat::or_default(args.format), &COLUMNS, &rows);
+    for error in &corruption {
+        print_line(std::io::stderr(), &format!("corrupt  {error}"))?;
     }
-    match damage.len() {
-        0 => printed,
-        n => Err(Exit::Failed(format!("{n} of {} logs are damaged", logs.len())).into()),
+    match corruption.len() {
+        0 => print_result,
+        n => Err(ExitError::Failed(format!("{n} of {} WALs are corrupt", logs.len())).into()),
     }
 }
 
-/// The first survey that finds nothing wrong, or the same as the one before it.
-fn settled(log: &Path, mut survey: impl FnMut() -> storage::Result<LogSurvey>) -> anyhow::Result<LogSurvey> {
-    let mut before = None;
-    for _ in 0..LOOKS {
-        let found = survey();
-        let trouble = found.as_ref().map_or_else(Some, |found| found.damage.as_ref()).map(ToString::to_string);
-        if trouble.is_none() || trouble == before {
-            return Ok(found?);
+/// Repeats the inspection until it succeeds or reports the same error twice in a row.
+fn inspect_until_stable(log: &Path, mut inspect: impl FnMut() -> storage::Result<WalReport>) -> anyhow::Result<WalReport> {
+    let mut previous_error = None;
+    for _ in 0..MAX_READ_ATTEMPTS {
+        let result = inspect();
+        let current_error = result.as_ref().map_or_else(Some, |result| result.corruption.as_ref()).map(ToString::to_string);
+        if current_error.is_none() || current_error == previous_error {
+            return Ok(result?);
         }
-        before = trouble;
+        previous_error = current_error;
     }
-    let why = format!("{} changes faster than it is read: try again, or stop its node and run 'alluvium doctor'", log.display());
-    Err(Exit::Failed(why).into())
+    let message = format!("{} keeps changing while it is being read; retry, or stop the node and run 'alluvium doctor'", log.display());
+    Err(ExitError::Failed(message).into())
 }
 
-fn row(segment: &wal::SegmentSurvey) -> Value {
+fn segment_row(segment: &wal::SegmentReport) -> Value {
     json!({
         "segment": segment.path,
         "number": segment.number,
@@ -109,18 +116,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_damage_that_stays_in_its_place_is_told() {
-        let told = |places: &[Option<u64>]| {
-            let mut places = places.iter();
-            let survey = || {
-                let damage = places.next().unwrap().map(|at| storage::Error::Corrupt { path: "wal".into(), at, what: "bad".to_owned() });
-                Ok(LogSurvey { segments: Vec::new(), hard_state: None, damage })
+    fn only_corruption_at_a_stable_offset_is_reported() {
+        let reports_corruption = |offsets: &[Option<u64>]| {
+            let mut offsets = offsets.iter();
+            let inspect = || {
+                let corruption =
+                    offsets.next().unwrap().map(|at| storage::Error::Corrupt { path: "wal".into(), offset: at, reason: "bad".to_owned() });
+                Ok(WalReport { segments: Vec::new(), hard_state: None, corruption })
             };
-            settled(Path::new("wal"), survey).map(|survey| survey.damage.is_some()).ok()
+            inspect_until_stable(Path::new("wal"), inspect).map(|report| report.corruption.is_some()).ok()
         };
-        assert_eq!(told(&[None]), Some(false));
-        assert_eq!(told(&[Some(1), Some(2), None]), Some(false));
-        assert_eq!(told(&[Some(1), Some(2), Some(2)]), Some(true));
-        assert_eq!(told(&[1, 2, 3, 4, 5].map(Some)), None);
+        assert_eq!(reports_corruption(&[None]), Some(false));
+        assert_eq!(reports_corruption(&[Some(1), Some(2), None]), Some(false));
+        assert_eq!(reports_corruption(&[Some(1), Some(2), Some(2)]), Some(true));
+        assert_eq!(reports_corruption(&[1, 2, 3, 4, 5].map(Some)), None);
     }
 }

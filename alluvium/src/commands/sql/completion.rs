@@ -1,7 +1,8 @@
-//! What Tab offers: SQL words, functions, tables, columns and the shell's own commands.
+//! Tab completion for SQL keywords, functions, tables, columns and meta-commands.
 //!
-//! The names are read from the catalog when the shell opens, after `\c` and `\d`, and after each statement that may have changed them. Where
-//! the server cannot be asked there are fewer suggestions, never an error.
+//! Names are loaded from the catalog when the shell starts, after `\c` and `\d`, and after each
+//! statement that may have changed them. If the server is unavailable, there are fewer suggestions
+//! but no error.
 
 use std::sync::{Arc, RwLock};
 use std::time::Duration;
@@ -11,7 +12,7 @@ use arrow::compute::cast;
 use arrow::datatypes::DataType;
 use reedline::{Completer, CompletionResult, Span, Suggestion};
 
-use super::ask::rows_of;
+use super::ask::fetch_rows;
 use crate::client::Client;
 
 const KEYWORDS: [&str; 58] = [
@@ -114,28 +115,28 @@ const FUNCTIONS: [&str; 36] = [
     "upper",
 ];
 
-pub(super) const META: [&str; 9] = ["\\?", "\\c", "\\d", "\\format", "\\l", "\\q", "\\timing", "\\watch", "\\x"];
+pub(super) const META_COMMANDS: [&str; 9] = ["\\?", "\\c", "\\d", "\\format", "\\l", "\\q", "\\timing", "\\watch", "\\x"];
 
-/// Tables and columns by name, shared between the shell and its completer.
-pub(super) type Names = Arc<RwLock<Vec<(String, &'static str)>>>;
+/// Catalog names and their kinds, shared between the shell and its completer.
+pub(super) type CatalogNames = Arc<RwLock<Vec<(String, &'static str)>>>;
 
-/// The kind of names that need `system.` before them.
+/// Kind of the names that must be qualified with `system.`.
 const SYSTEM_TABLE: &str = "system table";
 
-/// The next line waits no longer for names.
-const LONGEST_READ: Duration = Duration::from_secs(2);
+/// Maximum time for which loading names may delay the next prompt.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Reads the names again; keeps the old ones where that fails or takes too long.
-pub(super) async fn refresh(client: &Client, names: &Names) {
-    if let Ok(Some(found)) = tokio::time::timeout(LONGEST_READ, read(client)).await
+/// Reloads the catalog names. Keeps the old ones on error or timeout.
+pub(super) async fn refresh_names(client: &Client, names: &CatalogNames) {
+    if let Ok(Some(loaded)) = tokio::time::timeout(REFRESH_TIMEOUT, load_names(client)).await
         && let Ok(mut names) = names.write()
     {
-        *names = found;
+        *names = loaded;
     }
 }
 
-async fn read(client: &Client) -> Option<Vec<(String, &'static str)>> {
-    let mut found = Vec::new();
+async fn load_names(client: &Client) -> Option<Vec<(String, &'static str)>> {
+    let mut loaded = Vec::new();
     for (sql, kind) in [
         ("SELECT DISTINCT table_name FROM information_schema.tables WHERE table_schema <> 'system'", "table"),
         ("SELECT table_name FROM information_schema.tables WHERE table_schema = 'system'", SYSTEM_TABLE),
@@ -145,33 +146,33 @@ async fn read(client: &Client) -> Option<Vec<(String, &'static str)>> {
             "column",
         ),
     ] {
-        for batch in rows_of(client, sql).await.ok()? {
+        for batch in fetch_rows(client, sql).await.ok()? {
             let column = cast(batch.column(0), &DataType::Utf8).ok()?;
-            found.extend(column.as_string::<i32>().iter().flatten().map(|name| (name.to_owned(), kind)));
+            loaded.extend(column.as_string::<i32>().iter().flatten().map(|name| (name.to_owned(), kind)));
         }
     }
-    Some(found)
+    Some(loaded)
 }
 
-/// A name as SQL takes it: in quotes, unless it is small letters, digits and underscores.
-fn as_sql(name: &str) -> String {
+/// Quotes an identifier unless it consists only of lowercase letters, digits and underscores.
+fn quote_identifier(name: &str) -> String {
     let is_plain = name.starts_with(|c: char| c.is_ascii_lowercase() || c == '_')
         && name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_');
     if is_plain { name.to_owned() } else { format!("\"{}\"", name.replace('"', "\"\"")) }
 }
 
-pub(super) struct Offer {
-    pub(super) names: Names,
+pub(super) struct SqlCompleter {
+    pub(super) names: CatalogNames,
 }
 
-impl Completer for Offer {
+impl Completer for SqlCompleter {
     fn complete(&mut self, line: &str, position: usize) -> CompletionResult {
         let before = &line[..position];
         let start = before
             .rfind(|c: char| !(c.is_alphanumeric() || matches!(c, '_' | '\\' | '?')))
             .map_or(0, |at| at + before[at..].chars().next().map_or(1, char::len_utf8));
         let word = &before[start..];
-        // What is offered has its own quotes.
+        // Replace an opening quote too, since suggestions include their own quotes.
         let span = Span::new(start - usize::from(before[..start].ends_with('"')), position);
         let suggest = |value: &str, kind: &str| Suggestion {
             value: value.to_owned(),
@@ -183,27 +184,31 @@ impl Completer for Offer {
         if word.is_empty() {
             return CompletionResult::fresh(Vec::new());
         }
-        let fits = |candidate: &str| {
+        let matches_prefix = |candidate: &str| {
             candidate.len() >= word.len() && candidate.is_char_boundary(word.len()) && candidate[..word.len()].eq_ignore_ascii_case(word)
         };
-        let mut offers: Vec<Suggestion> = Vec::new();
+        let mut suggestions: Vec<Suggestion> = Vec::new();
         if word.starts_with('\\') {
-            offers.extend(META.iter().filter(|m| fits(m)).map(|m| suggest(m, "shell")));
-            return CompletionResult::fresh(offers);
+            suggestions.extend(META_COMMANDS.iter().filter(|m| matches_prefix(m)).map(|m| suggest(m, "shell")));
+            return CompletionResult::fresh(suggestions);
         }
         if let Ok(names) = self.names.read() {
-            let written = |name: &str, kind: &str| match kind {
+            let qualify = |name: &str, kind: &str| match kind {
                 SYSTEM_TABLE if !before[..span.start].ends_with('.') => format!("system.{name}"),
-                _ => as_sql(name),
+                _ => quote_identifier(name),
             };
-            offers.extend(names.iter().filter(|(name, _)| fits(name)).map(|(name, kind)| suggest(&written(name, kind), kind)));
+            suggestions
+                .extend(names.iter().filter(|(name, _)| matches_prefix(name)).map(|(name, kind)| suggest(&qualify(name, kind), kind)));
         }
-        offers.extend(FUNCTIONS.iter().filter(|f| fits(f)).map(|f| suggest(&format!("{f}("), "function")));
+        suggestions.extend(FUNCTIONS.iter().filter(|f| matches_prefix(f)).map(|f| suggest(&format!("{f}("), "function")));
         let lower = word.chars().all(|c| c.is_lowercase());
-        offers.extend(
-            KEYWORDS.iter().filter(|k| fits(k)).map(|k| if lower { suggest(&k.to_lowercase(), "word") } else { suggest(k, "word") }),
+        suggestions.extend(
+            KEYWORDS
+                .iter()
+                .filter(|k| matches_prefix(k))
+                .map(|k| if lower { suggest(&k.to_lowercase(), "keyword") } else { suggest(k, "keyword") }),
         );
-        CompletionResult::fresh(offers)
+        CompletionResult::fresh(suggestions)
     }
 }
 
@@ -211,34 +216,34 @@ impl Completer for Offer {
 mod tests {
     use super::*;
 
-    fn completed(line: &str) -> String {
+    fn apply_first_suggestion(line: &str) -> String {
         let names = Arc::new(RwLock::new(vec![("Table X".to_owned(), "table")]));
-        let first = Offer { names }.complete(line, line.len()).suggestions()[0].clone();
+        let first = SqlCompleter { names }.complete(line, line.len()).suggestions()[0].clone();
         format!("{}{}{}", &line[..first.span.start], first.value, &line[first.span.end..])
     }
 
-    fn offered(line: &str) -> Vec<String> {
+    fn suggestions_for(line: &str) -> Vec<String> {
         let names = [("phone", "table"), ("battery_pct", "column"), ("Table X", "table"), ("shards", SYSTEM_TABLE)]
             .map(|(name, kind)| (name.to_owned(), kind));
         let names = Arc::new(RwLock::new(names.to_vec()));
-        Offer { names }.complete(line, line.len()).suggestions().iter().map(|s| s.value.clone()).collect()
+        SqlCompleter { names }.complete(line, line.len()).suggestions().iter().map(|s| s.value.clone()).collect()
     }
 
     #[test]
-    fn tables_columns_functions_and_words_are_offered() {
-        assert_eq!(offered("SELECT bat"), ["battery_pct"]);
-        assert_eq!(offered("select * from pho"), ["phone"]);
-        assert_eq!(offered("select time_b"), ["time_bucket("]);
-        assert_eq!(offered("select * from tab"), ["\"Table X\"", "table"]);
-        assert_eq!(offered("select * from \"tab")[0], "\"Table X\"");
-        assert_eq!(completed("select * from \"tab"), "select * from \"Table X\"");
-        assert_eq!(offered("from shar"), ["system.shards"]);
-        assert_eq!(offered("from system.shar"), ["shards"]);
-        assert_eq!(offered("SEL"), ["SELECT"]);
-        assert_eq!(offered("sel"), ["select"]);
-        assert_eq!(offered("\\wa"), ["\\watch"]);
-        assert_eq!(offered("select avg(batt"), ["battery_pct"]);
-        assert!(offered("select ").is_empty());
-        assert!(offered("über").is_empty());
+    fn completes_tables_columns_functions_and_keywords() {
+        assert_eq!(suggestions_for("SELECT bat"), ["battery_pct"]);
+        assert_eq!(suggestions_for("select * from pho"), ["phone"]);
+        assert_eq!(suggestions_for("select time_b"), ["time_bucket("]);
+        assert_eq!(suggestions_for("select * from tab"), ["\"Table X\"", "table"]);
+        assert_eq!(suggestions_for("select * from \"tab")[0], "\"Table X\"");
+        assert_eq!(apply_first_suggestion("select * from \"tab"), "select * from \"Table X\"");
+        assert_eq!(suggestions_for("from shar"), ["system.shards"]);
+        assert_eq!(suggestions_for("from system.shar"), ["shards"]);
+        assert_eq!(suggestions_for("SEL"), ["SELECT"]);
+        assert_eq!(suggestions_for("sel"), ["select"]);
+        assert_eq!(suggestions_for("\\wa"), ["\\watch"]);
+        assert_eq!(suggestions_for("select avg(batt"), ["battery_pct"]);
+        assert!(suggestions_for("select ").is_empty());
+        assert!(suggestions_for("über").is_empty());
     }
 }

@@ -1,4 +1,4 @@
-//! `alluvium sql`: one query, a script from standard input, or the shell.
+//! `alluvium sql`: runs a single query, a script from stdin, or the interactive shell.
 
 mod ask;
 mod completion;
@@ -12,30 +12,31 @@ use clap::Args;
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 
-pub(super) use self::ask::{Look, ask};
-use super::rows::Format;
+pub(super) use self::ask::{DisplayOptions, execute_and_print};
+use super::rows::OutputFormat;
 use crate::client::{Client, ServerArgs};
-use crate::config::Span;
-use crate::exit::Exit;
+use crate::config::HumanDuration;
+use crate::exit::ExitError;
 
 #[derive(Args, Debug)]
-#[command(after_help = "Examples:\n  alluvium sql 'SELECT * FROM phone LIMIT 5'\n  \
-    alluvium sql --db home --format parquet 'SELECT * FROM phone' > phone.parquet\n  \
-    alluvium sql                                 the shell; \\? tells what it knows\n  \
-    alluvium sql < report.sql")]
+#[command(
+    after_help = "Examples:\n  alluvium sql 'SELECT * FROM phone LIMIT 5'\n  alluvium sql --db home --format parquet 'SELECT * FROM phone' > phone.parquet\n  alluvium sql                 open the interactive shell; type \\? for help\n  alluvium sql < report.sql    run a script"
+)]
 pub(super) struct SqlArgs {
-    /// The query; without it the shell opens, or standard input is read when it is no terminal
+    /// SQL to run; if omitted, opens the interactive shell, or reads standard input if it is not a
+    /// terminal
     query: Option<String>,
 
-    /// How rows are printed [default: table on a terminal, csv otherwise]
+    /// Output format [default: table on a terminal, otherwise csv]
     #[arg(long, value_name = "FORMAT")]
-    format: Option<Format>,
+    format: Option<OutputFormat>,
 
-    /// How long each query may take [default: as long as the server gives it]
+    /// Timeout for each query [default: the server's query timeout]
     #[arg(long, value_name = "TIME")]
-    timeout: Option<Span>,
+    timeout: Option<HumanDuration>,
 
-    /// Read any replica, also where a shard has no leader (consistency=stale); the newest points may be missing
+    /// Allow reads from any replica, even if a shard has no leader (consistency=stale); the latest
+    /// points may be missing
     #[arg(long)]
     stale: bool,
 
@@ -44,56 +45,60 @@ pub(super) struct SqlArgs {
 }
 
 pub(super) fn run(args: SqlArgs) -> anyhow::Result<()> {
-    let terminal = std::io::stdout().is_terminal();
-    let format = Format::or_usual(args.format);
+    let is_terminal = std::io::stdout().is_terminal();
+    let format = OutputFormat::or_default(args.format);
     let mut client = Client::new(&args.server)?;
     client.timeout = args.timeout.map(|timeout| timeout.0);
     client.stale = args.stale;
     let runtime = super::client_runtime()?;
     let script = match args.query {
         Some(query) => query,
-        None if std::io::stdin().is_terminal() && terminal => return shell::run(&runtime, client, format),
+        None if std::io::stdin().is_terminal() && is_terminal => return shell::run(&runtime, client, format),
         None => {
             let mut script = String::new();
             std::io::stdin().read_to_string(&mut script)?;
             script
         }
     };
-    let look = Look { format, expanded: false };
+    let display = DisplayOptions { format, expanded: false };
     let statements = statement::split(script.strip_prefix('\u{feff}').unwrap_or(&script));
     if statements.is_empty() {
-        return Err(Exit::Usage("there is no query: give one, such as 'SELECT 1'".to_owned()).into());
+        return Err(ExitError::Usage("no query given; pass one as an argument, such as 'SELECT 1'".to_owned()).into());
     }
-    if statements.len() > 1 && matches!(format, Format::Parquet | Format::Arrow) {
-        let (name, several) = (format.name(), statements.len());
-        let why = format!("{name} holds one answer, and there are {several} statements: ask them one by one, or take csv, json or jsonl");
-        return Err(Exit::Usage(why).into());
+    if statements.len() > 1 && matches!(format, OutputFormat::Parquet | OutputFormat::Arrow) {
+        let (name, count) = (format.name(), statements.len());
+        let message = format!(
+            "{name} output holds a single result, but there are {count} statements; run them separately, or use csv, json or jsonl"
+        );
+        return Err(ExitError::Usage(message).into());
     }
-    end_at_ctrl_c(&runtime)?;
-    for (done, sql) in statements.iter().enumerate() {
-        let told = runtime.block_on(ask(&client, sql, look, &mut std::io::stdout().lock())).and_then(|answered| match format {
-            Format::Table => Ok(writeln!(std::io::stderr(), "{answered}")?),
-            _ => Ok(()),
-        });
-        match told {
-            Err(error) if super::exit_code(&error).is_none() && done + 1 < statements.len() => {
-                let (run, all) = (done + 1, statements.len());
-                return Err(Exit::Partly(format!("nobody reads the answers any more: only {run} of {all} statements were run")).into());
+    exit_on_ctrl_c(&runtime)?;
+    for (index, sql) in statements.iter().enumerate() {
+        let result =
+            runtime.block_on(execute_and_print(&client, sql, display, &mut std::io::stdout().lock())).and_then(|summary| match format {
+                OutputFormat::Table => Ok(writeln!(std::io::stderr(), "{summary}")?),
+                _ => Ok(()),
+            });
+        match result {
+            Err(error) if super::exit_code(&error).is_none() && index + 1 < statements.len() => {
+                let (executed, total) = (index + 1, statements.len());
+                return Err(ExitError::Partial(format!("output closed: only {executed} of {total} statements were run")).into());
             }
-            told => told?,
+            result => result?,
         }
     }
     Ok(())
 }
 
-/// Has Ctrl-C end the program, also while it waits for the reader of its rows. Its connections close, and the server cancels what they asked.
-fn end_at_ctrl_c(runtime: &Runtime) -> std::io::Result<()> {
-    let _within = runtime.enter();
+/// Makes Ctrl-C exit the process, even while it is blocked writing to stdout. Exiting closes the
+/// connections, which makes the server cancel their queries.
+fn exit_on_ctrl_c(runtime: &Runtime) -> std::io::Result<()> {
+    let _guard = runtime.enter();
     let mut interrupts = signal(SignalKind::interrupt())?;
     runtime.spawn(async move {
         interrupts.recv().await;
-        // Without a word: standard error may go to the same reader.
-        std::process::exit(Exit::Interrupted.code().into());
+        // Print nothing: stderr may be blocked on the same pipe.
+        std::process::exit(ExitError::Interrupted.code().into());
     });
     Ok(())
 }

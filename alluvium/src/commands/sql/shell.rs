@@ -1,6 +1,7 @@
-//! The shell: statements end with `;`, commands of its own begin with `\`.
+//! Interactive SQL shell. Statements end with `;` and meta-commands start with `\`.
 //!
-//! Ctrl-C cancels the query that runs and those behind it, or clears the line; Ctrl-D or `\q` ends the shell.
+//! Ctrl-C cancels the running query and any that follow it on the line, or clears the input. Ctrl-D
+//! or `\q` exits.
 
 use std::borrow::Cow;
 use std::fs::{self, OpenOptions, Permissions};
@@ -19,71 +20,66 @@ use rustix::termios::{OptionalActions, tcgetattr, tcsetattr};
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::ask::{Look, ask, rows_of};
-use super::completion::{Names, Offer, refresh};
-use super::typed_ahead::Held;
-use super::{Format, statement};
+use super::ask::{DisplayOptions, execute_and_print, fetch_rows};
+use super::completion::{CatalogNames, SqlCompleter, refresh_names};
+use super::typed_ahead::TypeAheadGuard;
+use super::{OutputFormat, statement};
 use crate::client::Client;
-use crate::exit::Exit;
+use crate::exit::ExitError;
 
 const HISTORY_LINES: usize = 10_000;
-/// Tells a terminal to mark what is pasted no more.
-const NO_BRACKETED_PASTE: &str = "\x1b[?2004l";
+/// Escape sequence that disables bracketed paste.
+const DISABLE_BRACKETED_PASTE: &str = "\x1b[?2004l";
 
-const HELP: &str = "  SELECT …;          runs when the line ends with ;
-  \\d                 tables of this database
-  \\d TABLE           columns of a table
-  \\l                 databases
-  \\c NAME            use another database
-  \\x [on|off]        each row as a block of lines
-  \\format FORMAT     table, csv, json, jsonl
-  \\timing [on|off]   the line below each answer
-  \\watch SECONDS     the last query again and again, until Ctrl-C
-  \\q                 leave (Ctrl-D too)";
+const HELP: &str = "  SELECT …;          run a statement (must end with ;)\n  \\d                 list tables in the current database\n  \\d TABLE           list columns of a table\n  \\l                 list databases\n  \\c NAME            switch to another database\n  \\x [on|off]        toggle expanded display (one line per column)\n  \\format FORMAT     set the output format: table, csv, json, jsonl\n  \\timing [on|off]   toggle the timing footer\n  \\watch SECONDS     repeat the last query until Ctrl-C\n  \\q                 quit (or Ctrl-D)";
 
-/// The shell's state.
+/// State of a shell session.
 struct Shell<'a> {
     runtime: &'a Runtime,
     client: Client,
-    look: Look,
+    display: DisplayOptions,
     timing: bool,
-    last: Option<String>,
-    names: Names,
-    shards: Option<u64>,
+    last_query: Option<String>,
+    names: CatalogNames,
+    total_shards: Option<u64>,
 }
 
-enum Next {
-    Line,
-    Leave,
+enum ShellAction {
+    Continue,
+    Quit,
 }
 
-pub(super) fn run(runtime: &Runtime, client: Client, format: Format) -> anyhow::Result<()> {
-    end_cleanly_when_told(runtime)?;
-    let mut held = Held::begin();
-    let names: Names = Arc::new(RwLock::new(Vec::new()));
-    // The first question also tells whether anybody is there.
-    let (version, shards) = runtime.block_on(cancellable(async {
-        let answer = client.send(http::Method::GET, "/ping", &[], &[], "").await?;
-        let version = answer.headers().get("x-influxdb-version").and_then(|v| v.to_str().ok()).unwrap_or_default().to_owned();
-        refresh(&client, &names).await;
-        Ok((version, count_of_shards(&client).await))
+pub(super) fn run(runtime: &Runtime, client: Client, format: OutputFormat) -> anyhow::Result<()> {
+    restore_terminal_on_sigterm(runtime)?;
+    let mut type_ahead = TypeAheadGuard::new();
+    let names: CatalogNames = Arc::new(RwLock::new(Vec::new()));
+    // The first request doubles as a connectivity check.
+    let (version, total_shards) = runtime.block_on(cancellable(async {
+        let response = client.send(http::Method::GET, "/ping", &[], &[], "").await?;
+        let version = response.headers().get("x-influxdb-version").and_then(|v| v.to_str().ok()).unwrap_or_default().to_owned();
+        refresh_names(&client, &names).await;
+        Ok((version, fetch_shard_count(&client).await))
     }))?;
     let mut err = std::io::stderr();
-    writeln!(err, "alluvium {version} at {} · \\? for help, Ctrl-D to leave", client.url())?;
-    let mut editor = editor(names.clone());
-    let mut shell = Shell { runtime, client, look: Look { format, expanded: false }, timing: true, last: None, names, shards };
+    writeln!(err, "alluvium {version} at {} · \\? for help, Ctrl-D to quit", client.url())?;
+    let mut editor = build_editor(names.clone());
+    let mut shell =
+        Shell { runtime, client, display: DisplayOptions { format, expanded: false }, timing: true, last_query: None, names, total_shards };
     loop {
-        drop(held.take());
-        let line = editor.read_line(&Words { database: shell.client.db.clone() })?;
-        held = Held::begin();
-        // Now, for a terminal that is closed ends the shell without a word. A history that cannot be kept is no reason not to answer.
+        drop(type_ahead.take());
+        let line = editor.read_line(&ShellPrompt { database: shell.client.db.clone() })?;
+        type_ahead = TypeAheadGuard::new();
+        // Save the history now, because closing the terminal kills the shell without notice. A
+        // failure to save it must not block the query.
         let _ = editor.sync_history();
         match line {
-            Signal::Success(line) => match shell.obey_all(&line) {
-                Ok(Next::Line) => {}
-                Ok(Next::Leave) => return Ok(()),
-                Err(error) if matches!(error.downcast_ref(), Some(Exit::Interrupted)) => writeln!(err, "\ncancelled")?,
-                Err(error) => writeln!(err, "{} {}", console::style("error:").for_stderr().red().bold(), crate::commands::told(&error))?,
+            Signal::Success(line) => match shell.execute_input(&line) {
+                Ok(ShellAction::Continue) => {}
+                Ok(ShellAction::Quit) => return Ok(()),
+                Err(error) if matches!(error.downcast_ref(), Some(ExitError::Interrupted)) => writeln!(err, "\ncancelled")?,
+                Err(error) => {
+                    writeln!(err, "{} {}", console::style("error:").for_stderr().red().bold(), crate::commands::format_error_chain(&error))?
+                }
             },
             Signal::CtrlD => return Ok(()),
             _ => {}
@@ -91,240 +87,245 @@ pub(super) fn run(runtime: &Runtime, client: Client, format: Format) -> anyhow::
     }
 }
 
-/// Has SIGTERM leave the terminal as it is now. It ends the process from the side: the prompt waits for nothing but keys.
-fn end_cleanly_when_told(runtime: &Runtime) -> std::io::Result<()> {
-    let _inside = runtime.enter();
-    let (modes, mut told) = (tcgetattr(std::io::stdin())?, signal(SignalKind::terminate())?);
+/// Installs a SIGTERM handler that restores the current terminal modes and exits. It runs in a
+/// separate task because the prompt blocks on keyboard input.
+fn restore_terminal_on_sigterm(runtime: &Runtime) -> std::io::Result<()> {
+    let _guard = runtime.enter();
+    let (modes, mut sigterm) = (tcgetattr(std::io::stdin())?, signal(SignalKind::terminate())?);
     runtime.spawn(async move {
-        if told.recv().await.is_some() {
-            // The terminal may be gone, or take nothing: the end does not wait for it.
+        if sigterm.recv().await.is_some() {
+            // The terminal may be closed or blocked, so ignore errors and limit the wait.
             let _ = tcsetattr(std::io::stdin(), OptionalActions::Now, &modes);
-            let written = tokio::task::spawn_blocking(|| writeln!(std::io::stderr(), "{NO_BRACKETED_PASTE}"));
+            let written = tokio::task::spawn_blocking(|| writeln!(std::io::stderr(), "{DISABLE_BRACKETED_PASTE}"));
             let _ = tokio::time::timeout(Duration::from_secs(1), written).await;
-            std::process::exit(Exit::Interrupted.code().into());
+            std::process::exit(ExitError::Interrupted.code().into());
         }
     });
     Ok(())
 }
 
 impl Shell<'_> {
-    /// Ends at the first error.
-    fn obey_all(&mut self, typed: &str) -> anyhow::Result<Next> {
-        for part in statement::commands_and_sql(typed) {
-            if let Next::Leave = self.obey(part)? {
-                return Ok(Next::Leave);
+    /// Executes all commands and statements in `input`. Stops at the first error.
+    fn execute_input(&mut self, input: &str) -> anyhow::Result<ShellAction> {
+        for part in statement::split_shell_input(input) {
+            if let ShellAction::Quit = self.execute(part)? {
+                return Ok(ShellAction::Quit);
             }
         }
-        Ok(Next::Line)
+        Ok(ShellAction::Continue)
     }
 
-    fn obey(&mut self, line: &str) -> anyhow::Result<Next> {
+    fn execute(&mut self, line: &str) -> anyhow::Result<ShellAction> {
         if let Some(command) = line.strip_prefix('\\') {
-            return self.obey_meta(command.trim_end_matches(';').trim());
+            return self.execute_meta_command(command.trim_end_matches(';').trim());
         }
         match line.trim_end_matches(';').trim() {
-            "quit" | "exit" => return Ok(Next::Leave),
-            "help" => return self.obey_meta("?"),
+            "quit" | "exit" => return Ok(ShellAction::Quit),
+            "help" => return self.execute_meta_command("?"),
             _ => {}
         }
         let runtime = self.runtime;
         runtime.block_on(cancellable(async {
             for sql in statement::split(line) {
-                // Ctrl-C is for the whole line, and may have come while the last rows were printed.
+                // Ctrl-C cancels the whole line, and may have arrived while the previous result was
+                // printed.
                 tokio::task::yield_now().await;
-                self.answer(sql).await?;
-                self.last = Some(sql.to_owned());
+                self.print_query_result(sql).await?;
+                self.last_query = Some(sql.to_owned());
                 if !sql.get(..6).is_some_and(|word| word.eq_ignore_ascii_case("select")) {
-                    refresh(&self.client, &self.names).await;
+                    refresh_names(&self.client, &self.names).await;
                 }
             }
             Ok(())
         }))?;
-        Ok(Next::Line)
+        Ok(ShellAction::Continue)
     }
 
-    fn obey_meta(&mut self, command: &str) -> anyhow::Result<Next> {
+    fn execute_meta_command(&mut self, command: &str) -> anyhow::Result<ShellAction> {
         let (name, argument) = command.split_once(char::is_whitespace).unwrap_or((command, ""));
         let argument = argument.trim();
         let mut err = std::io::stderr();
         match (name, argument) {
-            ("q" | "quit", _) => return Ok(Next::Leave),
+            ("q" | "quit", _) => return Ok(ShellAction::Quit),
             ("?", _) => writeln!(err, "{HELP}")?,
-            ("l", _) => self.ask("SELECT * FROM system.databases")?,
-            ("d", "") => self.ask(&tables_of(&self.client.db))?,
+            ("l", _) => self.run_query("SELECT * FROM system.databases")?,
+            ("d", "") => self.run_query(&list_tables_sql(&self.client.db))?,
             ("d", table) => self.describe(table)?,
-            ("c", "") => writeln!(err, "this is database {}", self.client.db)?,
-            ("c", name) => self.client.db = unquoted(name),
-            ("x", asked) => {
-                self.look.expanded = switched(self.look.expanded, asked)?;
-                writeln!(err, "each row as {}", if self.look.expanded { "a block of lines" } else { "a line" })?;
+            ("c", "") => writeln!(err, "current database: {}", self.client.db)?,
+            ("c", name) => self.client.db = unquote_identifier(name),
+            ("x", value) => {
+                self.display.expanded = parse_toggle(self.display.expanded, value)?;
+                writeln!(err, "expanded display is {}", if self.display.expanded { "on" } else { "off" })?;
             }
-            ("timing", asked) => {
-                self.timing = switched(self.timing, asked)?;
-                writeln!(err, "the line below each answer is {}", if self.timing { "on" } else { "off" })?;
+            ("timing", value) => {
+                self.timing = parse_toggle(self.timing, value)?;
+                writeln!(err, "timing is {}", if self.timing { "on" } else { "off" })?;
             }
-            ("format", name) => match <Format as clap::ValueEnum>::from_str(name, true) {
-                Ok(Format::Parquet | Format::Arrow) => {
-                    anyhow::bail!("a terminal cannot show {name}: alluvium sql --format {name} '…' > FILE")
+            ("format", name) => match <OutputFormat as clap::ValueEnum>::from_str(name, true) {
+                Ok(OutputFormat::Parquet | OutputFormat::Arrow) => {
+                    anyhow::bail!("{name} cannot be displayed in a terminal; use: alluvium sql --format {name} '…' > FILE")
                 }
-                Ok(format) => self.look.format = format,
-                Err(_) => anyhow::bail!("no such format: table, csv, json, jsonl"),
+                Ok(format) => self.display.format = format,
+                Err(_) => anyhow::bail!("unknown format; expected table, csv, json or jsonl"),
             },
             ("watch", seconds) => self.watch(seconds)?,
-            (other, _) => anyhow::bail!("no such command: \\{other} (\\? tells which there are)"),
+            (other, _) => anyhow::bail!("unknown command \\{other}; type \\? for help"),
         }
         if matches!(name, "c" | "d") {
             self.runtime.block_on(cancellable(async {
-                refresh(&self.client, &self.names).await;
+                refresh_names(&self.client, &self.names).await;
                 Ok(())
             }))?;
         }
-        Ok(Next::Line)
+        Ok(ShellAction::Continue)
     }
 
     fn describe(&self, table: &str) -> anyhow::Result<()> {
         if table.starts_with("system.") || table.starts_with("information_schema.") {
-            return self.ask(&format!("DESCRIBE {table}"));
+            return self.run_query(&format!("DESCRIBE {table}"));
         }
-        for columns in columns_of(&self.client.db, table) {
-            let found = self.runtime.block_on(cancellable(rows_of(&self.client, &columns)))?;
-            if found.iter().any(|batch| batch.num_rows() > 0) {
-                return self.ask(&columns);
+        for columns in list_columns_sql(&self.client.db, table) {
+            let batches = self.runtime.block_on(cancellable(fetch_rows(&self.client, &columns)))?;
+            if batches.iter().any(|batch| batch.num_rows() > 0) {
+                return self.run_query(&columns);
             }
         }
-        anyhow::bail!("database {} has no table {table}: \\d lists those that it has", self.client.db)
+        anyhow::bail!("table {table} not found in database {}; type \\d to list tables", self.client.db)
     }
 
-    /// Asks until there is an answer or Ctrl-C.
-    fn ask(&self, sql: &str) -> anyhow::Result<()> {
-        self.runtime.block_on(cancellable(self.answer(sql)))
+    /// Runs a query until it completes or Ctrl-C cancels it.
+    fn run_query(&self, sql: &str) -> anyhow::Result<()> {
+        self.runtime.block_on(cancellable(self.print_query_result(sql)))
     }
 
-    async fn answer(&self, sql: &str) -> anyhow::Result<()> {
+    async fn print_query_result(&self, sql: &str) -> anyhow::Result<()> {
         let mut out = std::io::stdout().lock();
-        let answered = ask(&self.client, sql, self.look, &mut out).await?;
+        let summary = execute_and_print(&self.client, sql, self.display, &mut out).await?;
         if self.timing {
-            writeln!(std::io::stderr(), "{}", answered.of_shards(self.shards))?;
+            writeln!(std::io::stderr(), "{}", summary.with_total_shards(self.total_shards))?;
         }
         Ok(())
     }
 
     fn watch(&self, seconds: &str) -> anyhow::Result<()> {
-        let wrong = || anyhow::anyhow!("write it like \\watch 1");
-        let pause = if seconds.is_empty() { 2.0 } else { seconds.parse::<f64>().map_err(|_| wrong())? };
-        let pause = Duration::try_from_secs_f64(pause).map_err(|_| wrong())?;
-        let sql = self.last.as_deref().ok_or_else(|| anyhow::anyhow!("there is no query yet to watch"))?;
+        let invalid_interval = || anyhow::anyhow!("invalid interval; expected seconds, such as \\watch 1");
+        let interval = if seconds.is_empty() { 2.0 } else { seconds.parse::<f64>().map_err(|_| invalid_interval())? };
+        let interval = Duration::try_from_secs_f64(interval).map_err(|_| invalid_interval())?;
+        let sql = self.last_query.as_deref().ok_or_else(|| anyhow::anyhow!("no previous query to watch"))?;
         let mut out = std::io::stdout().lock();
-        let watched: anyhow::Result<()> = self.runtime.block_on(cancellable(async {
+        let result: anyhow::Result<()> = self.runtime.block_on(cancellable(async {
             loop {
-                // Home and clear: the table stands still while its figures change.
+                // Move the cursor home and clear the screen, so that the table is redrawn in place.
                 out.write_all(b"\x1b[H\x1b[2J")?;
-                let answered = ask(&self.client, sql, self.look, &mut out).await?;
-                let answered = answered.of_shards(self.shards);
-                writeln!(std::io::stderr(), "{answered} · every {} s, Ctrl-C ends", pause.as_secs_f64())?;
-                tokio::time::sleep(pause).await;
+                let summary = execute_and_print(&self.client, sql, self.display, &mut out).await?;
+                let summary = summary.with_total_shards(self.total_shards);
+                writeln!(std::io::stderr(), "{summary} · every {} s, Ctrl-C to stop", interval.as_secs_f64())?;
+                tokio::time::sleep(interval).await;
             }
         }));
-        match watched {
-            Err(error) if matches!(error.downcast_ref(), Some(Exit::Interrupted)) => Ok(writeln!(std::io::stderr())?),
+        match result {
+            Err(error) if matches!(error.downcast_ref(), Some(ExitError::Interrupted)) => Ok(writeln!(std::io::stderr())?),
             other => other,
         }
     }
 }
 
-/// Runs to the end or until Ctrl-C, which drops the work. SIGTERM stays what it is: it ends the program at once, also at the shell's
-/// prompt and while nobody reads the rows that it prints.
+/// Runs `work` until it completes or Ctrl-C drops it. SIGTERM is not handled here: it exits the
+/// process immediately, even at the prompt or while stdout is blocked.
 pub(super) async fn cancellable<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     tokio::select! {
-        done = work => done,
-        _ = tokio::signal::ctrl_c() => Err(Exit::Interrupted.into()),
+        result = work => result,
+        _ = tokio::signal::ctrl_c() => Err(ExitError::Interrupted.into()),
     }
 }
 
-/// What is on or off, after a command that may say which; else the other one.
-fn switched(now: bool, asked: &str) -> anyhow::Result<bool> {
-    match asked {
-        "" => Ok(!now),
+/// Applies an `on` or `off` argument to a setting. An empty argument toggles it.
+fn parse_toggle(current: bool, value: &str) -> anyhow::Result<bool> {
+    match value {
+        "" => Ok(!current),
         "on" => Ok(true),
         "off" => Ok(false),
-        _ => anyhow::bail!("on or off, not {asked}"),
+        _ => anyhow::bail!("expected on or off, got {value}"),
     }
 }
 
-/// For the line below answers, which says less where this is not known.
-async fn count_of_shards(client: &Client) -> Option<u64> {
-    let batches = rows_of(client, "SELECT shard_id FROM system.shards").await.ok()?;
+/// Returns the total number of shards for the result footer, or `None` if the lookup fails.
+async fn fetch_shard_count(client: &Client) -> Option<u64> {
+    let batches = fetch_rows(client, "SELECT shard_id FROM system.shards").await.ok()?;
     Some(batches.iter().map(|batch| batch.num_rows() as u64).sum())
 }
 
-/// Asks for the tables of a database.
-fn tables_of(database: &str) -> String {
-    format!("SELECT * FROM system.tables WHERE \"database\" = {}", quoted(database))
+/// Returns the query that lists the tables of a database.
+fn list_tables_sql(database: &str) -> String {
+    format!("SELECT * FROM system.tables WHERE \"database\" = {}", quote_literal(database))
 }
 
-/// A name as a text of SQL.
-fn quoted(name: &str) -> String {
+/// Quotes a name as a SQL string literal.
+fn quote_literal(name: &str) -> String {
     format!("'{}'", name.replace('\'', "''"))
 }
 
-/// A name as it was typed, perhaps in quotes as in SQL.
-fn unquoted(typed: &str) -> String {
-    match typed.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')) {
+/// Removes SQL identifier quotes from a name, if present.
+fn unquote_identifier(input: &str) -> String {
+    match input.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')) {
         Some(inner) => inner.replace("\"\"", "\""),
-        None => typed.to_owned(),
+        None => input.to_owned(),
     }
 }
 
-/// Asks for the columns of a table of this database, then for those of another's: a name may have dots of its own.
-fn columns_of(database: &str, table: &str) -> Vec<String> {
-    let of = |database: &str, table: &str| {
-        let (database, table) = (quoted(database), quoted(table));
+/// Returns the candidate queries for listing a table's columns. The first treats the name as a
+/// table in `database`, because table names may contain dots. The second treats it as
+/// `database.table`.
+fn list_columns_sql(database: &str, table: &str) -> Vec<String> {
+    let build_query = |database: &str, table: &str| {
+        let (database, table) = (quote_literal(database), quote_literal(table));
         format!(
             "SELECT \"column\", kind, type FROM system.columns WHERE \"database\" = {database} AND \"table\" = {table} ORDER BY position"
         )
     };
-    let mut questions = vec![of(database, &unquoted(table))];
+    let mut queries = vec![build_query(database, &unquote_identifier(table))];
     let mut in_quotes = false;
     let dot = table.find(|c| {
         in_quotes ^= c == '"';
         c == '.' && !in_quotes
     });
-    questions.extend(dot.map(|dot| of(&unquoted(&table[..dot]), &unquoted(&table[dot + 1..]))));
-    questions
+    queries.extend(dot.map(|dot| build_query(&unquote_identifier(&table[..dot]), &unquote_identifier(&table[dot + 1..]))));
+    queries
 }
 
-fn editor(names: Names) -> Reedline {
+fn build_editor(names: CatalogNames) -> Reedline {
     let mut keys = default_emacs_keybindings();
     keys.add_binding(
         KeyModifiers::NONE,
         KeyCode::Tab,
-        ReedlineEvent::UntilFound(vec![ReedlineEvent::Menu("offers".to_owned()), ReedlineEvent::MenuNext]),
+        ReedlineEvent::UntilFound(vec![ReedlineEvent::Menu("completions".to_owned()), ReedlineEvent::MenuNext]),
     );
-    let menu = ColumnarMenu::default().with_name("offers");
+    let menu = ColumnarMenu::default().with_name("completions");
     let editor = Reedline::create()
-        // A tab in what is pasted would ask for a completion.
+        // Without bracketed paste, a pasted tab would trigger completion.
         .use_bracketed_paste(true)
         .with_validator(Box::new(EndsWithSemicolon))
-        .with_completer(Box::new(Offer { names }))
+        .with_completer(Box::new(SqlCompleter { names }))
         .with_quick_completions(true)
         .with_partial_completions(true)
         .with_menu(ReedlineMenu::EngineCompleter(Box::new(menu)))
         .with_edit_mode(Box::new(Emacs::new(keys)))
         .with_ansi_colors(console::colors_enabled())
         .with_hinter(Box::new(DefaultHinter::default()));
-    match history() {
+    match open_history() {
         Some(history) => editor.with_history(Box::new(history)),
         None => editor,
     }
 }
 
-/// What was asked before, if it can be kept where only this user reads it: statements name devices and what is known of them.
-fn history() -> Option<FileBackedHistory> {
+/// Opens the history file, provided that it can be made readable only by its owner. Statements may
+/// contain device IDs and other sensitive values.
+fn open_history() -> Option<FileBackedHistory> {
     const OWNER_ONLY: u32 = 0o600;
     let path = history_file()?;
     fs::create_dir_all(path.parent()?).ok()?;
     let file = OpenOptions::new().append(true).create(true).mode(OWNER_ONLY).open(&path).ok()?;
-    // Who wants none makes it a link to /dev/null.
+    // Users disable the history by linking the file to `/dev/null`.
     if !file.metadata().ok()?.is_file() {
         return None;
     }
@@ -333,28 +334,30 @@ fn history() -> Option<FileBackedHistory> {
 }
 
 fn history_file() -> Option<PathBuf> {
-    let folder = match std::env::var_os("XDG_STATE_HOME").filter(|dir| !dir.is_empty()) {
+    let state_dir = match std::env::var_os("XDG_STATE_HOME").filter(|dir| !dir.is_empty()) {
         Some(dir) => PathBuf::from(dir),
         None => PathBuf::from(std::env::var_os("HOME")?).join(".local/state"),
     };
-    Some(folder.join("alluvium").join("history"))
+    Some(state_dir.join("alluvium").join("history"))
 }
 
 struct EndsWithSemicolon;
 
 impl Validator for EndsWithSemicolon {
     fn validate(&self, line: &str) -> ValidationResult {
-        let is_whole = |last: &str| last.starts_with('\\') || matches!(last, "quit" | "exit" | "help") || statement::is_complete(last);
-        let done = statement::commands_and_sql(line).pop().is_none_or(is_whole);
-        if done { ValidationResult::Complete } else { ValidationResult::Incomplete }
+        let is_terminated = |last_part: &str| {
+            last_part.starts_with('\\') || matches!(last_part, "quit" | "exit" | "help") || statement::is_complete(last_part)
+        };
+        let is_complete = statement::split_shell_input(line).pop().is_none_or(is_terminated);
+        if is_complete { ValidationResult::Complete } else { ValidationResult::Incomplete }
     }
 }
 
-struct Words {
+struct ShellPrompt {
     database: String,
 }
 
-impl Prompt for Words {
+impl Prompt for ShellPrompt {
     fn render_prompt_left(&self) -> Cow<'_, str> {
         match self.database.as_str() {
             model::schema::DEFAULT_DATABASE => "alluvium".into(),
@@ -384,29 +387,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn enter_ends_commands_at_once_and_sql_at_its_semicolon() {
-        for (line, done) in [("", true), ("\\d", true), ("exit", true), ("help", true), ("SELECT 1", false), ("SELECT 1;", true)] {
-            assert_eq!(matches!(EndsWithSemicolon.validate(line), ValidationResult::Complete), done, "{line:?}");
+    fn meta_commands_need_no_semicolon_but_sql_does() {
+        for (line, is_complete) in [("", true), ("\\d", true), ("exit", true), ("help", true), ("SELECT 1", false), ("SELECT 1;", true)] {
+            assert_eq!(matches!(EndsWithSemicolon.validate(line), ValidationResult::Complete), is_complete, "{line:?}");
         }
     }
 
     #[test]
-    fn on_is_on_also_where_it_was_already() {
-        for (now, asked, then) in [(true, "", false), (true, "on", true), (false, "on", true), (true, "off", false)] {
-            assert_eq!(switched(now, asked).unwrap(), then, "{now} {asked:?}");
+    fn explicit_on_and_off_are_idempotent() {
+        for (current, value, expected) in [(true, "", false), (true, "on", true), (false, "on", true), (true, "off", false)] {
+            assert_eq!(parse_toggle(current, value).unwrap(), expected, "{current} {value:?}");
         }
-        assert!(switched(true, "maybe").is_err());
+        assert!(parse_toggle(true, "maybe").is_err());
     }
 
     #[test]
-    fn table_names_are_texts_to_the_catalog() {
-        let asks = |table: &str, of: &[&str]| {
-            let questions = columns_of("home", table);
-            assert_eq!(questions.len(), of.len(), "{questions:?}");
-            assert!(questions.iter().zip(of).all(|(question, of)| question.contains(of)), "{questions:?}");
+    fn table_names_are_quoted_as_literals_in_catalog_queries() {
+        let assert_queries = |table: &str, expected: &[&str]| {
+            let queries = list_columns_sql("home", table);
+            assert_eq!(queries.len(), expected.len(), "{queries:?}");
+            assert!(queries.iter().zip(expected).all(|(query, expected)| query.contains(expected)), "{queries:?}");
         };
-        asks("Phone", &["\"database\" = 'home' AND \"table\" = 'Phone' ORDER"]);
-        asks("\"a 'b \"\"c.d\"", &["\"table\" = 'a ''b \"c.d' ORDER"]);
-        asks("sys.\"cpu\"", &["\"table\" = 'sys.\"cpu\"' ORDER", "\"database\" = 'sys' AND \"table\" = 'cpu' ORDER"]);
+        assert_queries("Phone", &["\"database\" = 'home' AND \"table\" = 'Phone' ORDER"]);
+        assert_queries("\"a 'b \"\"c.d\"", &["\"table\" = 'a ''b \"c.d' ORDER"]);
+        assert_queries("sys.\"cpu\"", &["\"table\" = 'sys.\"cpu\"' ORDER", "\"database\" = 'sys' AND \"table\" = 'cpu' ORDER"]);
     }
 }

@@ -1,13 +1,14 @@
-//! Where a statement ends: at a `;` that is not inside a string, a name or a comment.
+//! Splits SQL text into statements at each `;` outside strings, quoted identifiers and comments.
 
-/// The statements of a script without their `;`; comments and blanks alone are none.
+/// Returns the statements of a script without their `;`. Parts that contain only comments and
+/// whitespace are skipped.
 pub(super) fn split(script: &str) -> Vec<&str> {
     let mut statements = Vec::new();
     let mut start = 0;
-    let ends = ends(script);
-    for end in ends.into_iter().chain([script.len()]) {
+    let terminator_offsets = terminator_offsets(script);
+    for end in terminator_offsets.into_iter().chain([script.len()]) {
         let statement = script[start..end].trim();
-        if has_words(statement) {
+        if has_tokens(statement) {
             statements.push(statement);
         }
         start = (end + 1).min(script.len());
@@ -15,126 +16,132 @@ pub(super) fn split(script: &str) -> Vec<&str> {
     statements
 }
 
-/// Whether the text ends with a finished statement, so that Enter means "run it".
+/// Returns whether `text` ends with a terminated statement, so that Enter should run it.
 pub(super) fn is_complete(text: &str) -> bool {
-    let after_last = ends(text).last().map_or(0, |end| end + 1);
-    after_last > 0 && !has_words(&text[after_last..])
+    let after_last = terminator_offsets(text).last().map_or(0, |end| end + 1);
+    after_last > 0 && !has_tokens(&text[after_last..])
 }
 
-/// What was typed or pasted into the shell, as the lines that are its own commands and the SQL between them.
-pub(super) fn commands_and_sql(mut text: &str) -> Vec<&str> {
+/// Splits shell input into meta-command lines and the SQL between them.
+pub(super) fn split_shell_input(mut text: &str) -> Vec<&str> {
     let mut parts = Vec::new();
-    while let Some(at) = first_command(text) {
-        let (command, rest) = text[at..].split_once('\n').unwrap_or((&text[at..], ""));
-        parts.extend([&text[..at], command]);
+    while let Some(offset) = find_meta_command(text) {
+        let (command, rest) = text[offset..].split_once('\n').unwrap_or((&text[offset..], ""));
+        parts.extend([&text[..offset], command]);
         text = rest;
     }
-    parts.into_iter().chain([text]).map(str::trim).filter(|part| has_words(part)).collect()
+    parts.into_iter().chain([text]).map(str::trim).filter(|part| has_tokens(part)).collect()
 }
 
-/// The first `\` that stands where a statement could begin.
-fn first_command(text: &str) -> Option<usize> {
-    let mut scanner = Scanner { bytes: text.as_bytes(), at: 0 };
-    let mut words = std::iter::from_fn(|| scanner.next_plain()).filter(|(_, byte)| !byte.is_ascii_whitespace());
-    let mut before = b';';
-    words.find(|&(_, byte)| std::mem::replace(&mut before, byte) == b';' && byte == b'\\').map(|(at, _)| at)
+/// Returns the offset of the first `\` that appears at the start of a statement.
+fn find_meta_command(text: &str) -> Option<usize> {
+    let mut scanner = Scanner { bytes: text.as_bytes(), offset: 0 };
+    let mut code_bytes = std::iter::from_fn(|| scanner.next_code_byte()).filter(|(_, byte)| !byte.is_ascii_whitespace());
+    let mut previous = b';';
+    code_bytes.find(|&(_, byte)| std::mem::replace(&mut previous, byte) == b';' && byte == b'\\').map(|(offset, _)| offset)
 }
 
-/// Positions of the `;` that end statements.
-fn ends(text: &str) -> Vec<usize> {
-    let mut ends = Vec::new();
-    let mut scanner = Scanner { bytes: text.as_bytes(), at: 0 };
-    while let Some((at, byte)) = scanner.next_plain() {
+/// Returns the offsets of the semicolons that terminate statements.
+fn terminator_offsets(text: &str) -> Vec<usize> {
+    let mut terminator_offsets = Vec::new();
+    let mut scanner = Scanner { bytes: text.as_bytes(), offset: 0 };
+    while let Some((offset, byte)) = scanner.next_code_byte() {
         if byte == b';' {
-            ends.push(at);
+            terminator_offsets.push(offset);
         }
     }
-    ends
+    terminator_offsets
 }
 
-fn has_words(text: &str) -> bool {
-    let mut scanner = Scanner { bytes: text.as_bytes(), at: 0 };
-    std::iter::from_fn(|| scanner.next_plain()).any(|(_, byte)| !byte.is_ascii_whitespace())
+fn has_tokens(text: &str) -> bool {
+    let mut scanner = Scanner { bytes: text.as_bytes(), offset: 0 };
+    std::iter::from_fn(|| scanner.next_code_byte()).any(|(_, byte)| !byte.is_ascii_whitespace())
 }
 
-/// Walks over the bytes outside of comments; a string or a quoted name counts as its opening quote. A comment that never
-/// ends counts too: it has swallowed statements, and the server is to say so.
+/// Iterates over the bytes outside comments. A string or quoted identifier yields only its opening
+/// quote.
+///
+/// An unterminated comment yields its first byte. It may have swallowed statements, so it must be
+/// sent to the server, which reports the error.
 struct Scanner<'a> {
     bytes: &'a [u8],
-    at: usize,
+    offset: usize,
 }
 
 impl<'a> Scanner<'a> {
-    fn next_plain(&mut self) -> Option<(usize, u8)> {
+    fn next_code_byte(&mut self) -> Option<(usize, u8)> {
         loop {
-            let at = self.at;
-            let byte = *self.bytes.get(at)?;
-            self.at += 1;
-            match (byte, self.bytes.get(self.at)) {
-                (b'\'', _) if self.is_escaped(at) => {
-                    self.skip_escaped();
-                    return Some((at, byte));
+            let offset = self.offset;
+            let byte = *self.bytes.get(offset)?;
+            self.offset += 1;
+            match (byte, self.bytes.get(self.offset)) {
+                (b'\'', _) if self.is_escape_string(offset) => {
+                    self.skip_escape_string();
+                    return Some((offset, byte));
                 }
                 (b'\'' | b'"' | b'`', _) => {
-                    // A doubled quote inside closes and opens again, which comes to the same.
+                    // A doubled quote is scanned as a close and a reopen, which has the same
+                    // effect.
                     self.skip_past(&[byte]);
-                    return Some((at, byte));
+                    return Some((offset, byte));
                 }
                 (b'$', _) => {
-                    if let Some(quote) = self.dollar_quote(at) {
-                        self.at += quote.len() - 1;
+                    if let Some(quote) = self.dollar_quote(offset) {
+                        self.offset += quote.len() - 1;
                         self.skip_past(quote);
                     }
-                    return Some((at, byte));
+                    return Some((offset, byte));
                 }
                 (b'-', Some(b'-')) => self.skip_past(b"\n"),
                 (b'/', Some(b'*')) => {
                     if !self.skip_comment() {
-                        return Some((at, byte));
+                        return Some((offset, byte));
                     }
                 }
-                _ => return Some((at, byte)),
+                _ => return Some((offset, byte)),
             }
         }
     }
 
-    /// Whether the quote at `at` begins a string with escapes: `E'it\'s'`.
-    fn is_escaped(&self, at: usize) -> bool {
-        match self.bytes[..at] {
-            [.., before, b'e' | b'E'] => !before.is_ascii_alphanumeric() && before != b'_',
+    /// Returns whether the quote at `offset` starts an escape string such as `E'it\'s'`.
+    fn is_escape_string(&self, offset: usize) -> bool {
+        match self.bytes[..offset] {
+            [.., previous, b'e' | b'E'] => !previous.is_ascii_alphanumeric() && previous != b'_',
             [b'e' | b'E'] => true,
             _ => false,
         }
     }
 
-    /// The `$$` or `$tag$` at `at` that begins a string: in a name a `$` is a letter, and `$1` is a parameter.
-    fn dollar_quote(&self, at: usize) -> Option<&'a [u8]> {
-        let is_letter = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_' || !byte.is_ascii();
-        if self.bytes[..at].last().is_some_and(|&before| is_letter(before) || b"$@#".contains(&before)) {
+    /// Returns the `$$` or `$tag$` delimiter at `offset`, if one starts a string there. A `$`
+    /// inside an identifier and a parameter such as `$1` do not.
+    fn dollar_quote(&self, offset: usize) -> Option<&'a [u8]> {
+        let is_identifier_byte = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_' || !byte.is_ascii();
+        if self.bytes[..offset].last().is_some_and(|&previous| is_identifier_byte(previous) || b"$@#".contains(&previous)) {
             return None;
         }
-        let tag = self.bytes[at + 1..].iter().take_while(|byte| is_letter(**byte)).count();
-        let quote = self.bytes.get(at..=at + 1 + tag)?;
+        let tag = self.bytes[offset + 1..].iter().take_while(|byte| is_identifier_byte(**byte)).count();
+        let quote = self.bytes.get(offset..=offset + 1 + tag)?;
         quote.ends_with(b"$").then_some(quote)
     }
 
-    fn skip_escaped(&mut self) {
+    fn skip_escape_string(&mut self) {
         loop {
-            match self.bytes.get(self.at..) {
-                Some([b'\\', _, ..] | [b'\'', b'\'', ..]) => self.at += 2,
-                Some([b'\'', ..]) => return self.at += 1,
-                Some([_, ..]) => self.at += 1,
+            match self.bytes.get(self.offset..) {
+                Some([b'\\', _, ..] | [b'\'', b'\'', ..]) => self.offset += 2,
+                Some([b'\'', ..]) => return self.offset += 1,
+                Some([_, ..]) => self.offset += 1,
                 _ => return,
             }
         }
     }
 
-    /// From the second byte of `/*` to behind the end of the comment, which may have others inside; whether it has an end.
+    /// Skips a possibly nested block comment, starting at the second byte of `/*`. Returns whether
+    /// the comment is terminated.
     fn skip_comment(&mut self) -> bool {
-        self.at += 1;
+        self.offset += 1;
         let mut depth = 1;
         while depth > 0 {
-            let step = match self.bytes.get(self.at..) {
+            let step = match self.bytes.get(self.offset..) {
                 Some([b'*', b'/', ..]) => {
                     depth -= 1;
                     2
@@ -146,14 +153,14 @@ impl<'a> Scanner<'a> {
                 Some([_, ..]) => 1,
                 _ => return false,
             };
-            self.at += step;
+            self.offset += step;
         }
         true
     }
 
     fn skip_past(&mut self, end: &[u8]) {
-        let found = self.bytes[self.at..].windows(end.len()).position(|window| window == end);
-        self.at = found.map_or(self.bytes.len(), |p| self.at + p + end.len());
+        let position = self.bytes[self.offset..].windows(end.len()).position(|window| window == end);
+        self.offset = position.map_or(self.bytes.len(), |p| self.offset + p + end.len());
     }
 }
 
@@ -162,13 +169,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_ends_with_its_line_and_begins_in_no_statement() {
+    fn meta_command_ends_at_newline_and_never_starts_inside_a_statement() {
         let pasted = "\\c it's\nSELECT ';\n\\q'; -- \\x\n\\d\nSELECT\n\\l";
-        assert_eq!(commands_and_sql(pasted), ["\\c it's", "SELECT ';\n\\q'; -- \\x", "\\d", "SELECT\n\\l"]);
+        assert_eq!(split_shell_input(pasted), ["\\c it's", "SELECT ';\n\\q'; -- \\x", "\\d", "SELECT\n\\l"]);
     }
 
     #[test]
-    fn a_script_is_cut_at_the_semicolons_that_end_statements() {
+    fn script_is_split_at_terminating_semicolons() {
         for (script, statements) in [
             ("", vec![]),
             (" ;; -- nothing\n;", vec![]),
@@ -193,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn enter_runs_only_a_finished_statement() {
+    fn only_terminated_statements_are_complete() {
         for (text, complete) in [
             ("SELECT 1", false),
             ("SELECT 1;", true),

@@ -1,30 +1,30 @@
-//! What is typed while no prompt is there waits for the next one.
+//! Preserves keyboard input that is typed between prompts.
 //!
-//! The terminal would show it between the rows, and turn Enter into a line feed: of several lines the prompt would run the
-//! first and forget the others. Ctrl-C goes on to interrupt.
+//! By default the terminal would echo it between the result rows and translate Enter to a line
+//! feed, so that the prompt would run only the first of several lines. Ctrl-C still interrupts.
 
 use rustix::termios::{InputModes, LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
 
-/// A terminal that keeps what is typed as it was typed, until this is dropped.
-pub(super) struct Held {
-    before: Termios,
+/// Guard that disables echo, line buffering and newline translation until it is dropped.
+pub(super) struct TypeAheadGuard {
+    original: Termios,
 }
 
-impl Held {
-    /// `None` where nobody types: standard input is no terminal.
-    pub(super) fn begin() -> Option<Held> {
-        let before = tcgetattr(std::io::stdin()).ok()?;
-        let mut held = before.clone();
-        held.input_modes.remove(InputModes::ICRNL);
-        held.local_modes.remove(LocalModes::ICANON | LocalModes::ECHO);
-        tcsetattr(std::io::stdin(), OptionalActions::Now, &held).ok()?;
-        Some(Held { before })
+impl TypeAheadGuard {
+    /// Changes the terminal modes. Returns `None` if stdin is not a terminal.
+    pub(super) fn new() -> Option<TypeAheadGuard> {
+        let original = tcgetattr(std::io::stdin()).ok()?;
+        let mut modes = original.clone();
+        modes.input_modes.remove(InputModes::ICRNL);
+        modes.local_modes.remove(LocalModes::ICANON | LocalModes::ECHO);
+        tcsetattr(std::io::stdin(), OptionalActions::Now, &modes).ok()?;
+        Some(TypeAheadGuard { original })
     }
 }
 
-impl Drop for Held {
+impl Drop for TypeAheadGuard {
     fn drop(&mut self) {
-        // The terminal may be gone.
-        let _ = tcsetattr(std::io::stdin(), OptionalActions::Now, &self.before);
+        // The terminal may be closed.
+        let _ = tcsetattr(std::io::stdin(), OptionalActions::Now, &self.original);
     }
 }

@@ -1,10 +1,12 @@
-//! `alluvium write`: sends line protocol from files or standard input.
+//! `alluvium write`: sends line protocol from files or stdin.
 //!
-//! One batch is in flight at a time, so that lines arrive in the order of the file: of two lines of one row the later
-//! wins. A batch without a clear answer (503, a broken connection) is sent again with the same `Idempotency-Key`, so
-//! that lines without a time are not stored twice either. Lines that the server refuses are printed with the place they
-//! come from; the others of the batch are stored. What comes slowly, from `tail -f` for instance, is sent within a second. Ctrl-C or
-//! SIGTERM ends it at once and tells what was read and not sent.
+//! One batch is in flight at a time, so lines arrive in file order and the later of two writes to a
+//! row wins. A batch with an unknown outcome (503, lost connection) is retried with the same
+//! `Idempotency-Key`, so even lines without a timestamp are not stored twice.
+//!
+//! Rejected lines are printed with their file and line number, and the rest of their batch is
+//! stored. Slow input, such as from `tail -f`, is sent within one second. Ctrl-C or SIGTERM exits
+//! immediately and reports the lines that were read but not sent.
 
 mod lines;
 
@@ -22,110 +24,112 @@ use http::{Method, StatusCode};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Deserialize;
 
-use self::lines::{Batch, Batches};
-use crate::client::{self, Client, Refused, ServerArgs};
-use crate::config::Span;
-use crate::exit::Exit;
-use crate::print::{printable, thousands};
+use self::lines::{Batch, LineBatcher};
+use crate::client::{self, Client, ErrorResponse, ServerArgs};
+use crate::config::HumanDuration;
+use crate::exit::ExitError;
+use crate::print::{escape_control_chars, format_thousands};
 
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  alluvium write --db home points.lp more.lp.gz\n  \
     zstdcat points.lp.zst | alluvium write --db home --precision s\n  \
     alluvium simulate --points 1000 --out - | alluvium write")]
 pub(super) struct WriteArgs {
-    /// Files of line protocol; - or none reads standard input. Either may be compressed by gzip
+    /// Line protocol files, optionally gzip-compressed; reads standard input if omitted or -
     files: Vec<PathBuf>,
 
-    /// Unit of the times in the lines
+    /// Timestamp precision of the input
     #[arg(long, value_name = "ns|us|ms|s|auto", default_value = "ns", value_parser = ["ns", "us", "ms", "s", "auto"])]
     precision: String,
 
-    /// Lines per request; fewer where no more come within a second
+    /// Maximum lines per request; a partial batch is sent after one second
     #[arg(long, value_name = "LINES", default_value_t = 5_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     batch: u32,
 
-    /// Compress request bodies
+    /// Compress request bodies with gzip
     #[arg(long)]
     gzip: bool,
 
-    /// How long a batch without a clear answer is sent again
+    /// Maximum time to keep retrying a batch after transient errors
     #[arg(long, value_name = "DURATION", default_value = "60s")]
-    patience: Span,
+    patience: HumanDuration,
 
     #[command(flatten)]
     server: ServerArgs,
 }
 
-/// A server gives up a body that is not there after ten minutes, and a write within seconds: one that has said nothing by now never will.
-const LONGEST_ANSWER: Duration = Duration::from_secs(660);
+/// Timeout for one request. The server aborts a body after ten minutes and a write within seconds,
+/// so no response can arrive later than this.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(660);
 
-/// Refused lines that are printed; the others are only counted.
-const MOST_REFUSALS_PRINTED: u64 = 20;
+/// Maximum number of rejected lines to print. Further ones are only counted.
+const MAX_PRINTED_REJECTIONS: u64 = 20;
 
-/// What became of the lines.
+/// Line counts by outcome.
 #[derive(Default)]
-struct Tally {
+struct WriteCounts {
     stored: u64,
-    refused: u64,
-    resent: u64,
-    /// Of the batch that has no clear answer yet.
-    under_way: u64,
-    /// Read, and in no batch yet.
-    gathered: Arc<AtomicU64>,
+    rejected: u64,
+    retries: u64,
+    /// Lines in the batch whose outcome is not known yet.
+    in_flight: u64,
+    /// Lines that have been read but not batched yet.
+    buffered: Arc<AtomicU64>,
 }
 
-impl Tally {
-    /// What becomes of the lines that an early end leaves behind; nothing where there are none.
-    fn tell_left_behind(&self, out: &mut impl Write) -> io::Result<()> {
-        let gathered = self.gathered.load(Relaxed);
-        if self.under_way > 0 {
-            writeln!(out, "{} under way when it ended: whether they are stored is not known", lines(self.under_way))?;
+impl WriteCounts {
+    /// Reports the in-flight and unsent lines after an early exit. Prints nothing if there are
+    /// none.
+    fn report_unfinished(&self, out: &mut impl Write) -> io::Result<()> {
+        let buffered = self.buffered.load(Relaxed);
+        if self.in_flight > 0 {
+            writeln!(out, "{} in flight at exit; outcome unknown", format_line_count(self.in_flight))?;
         }
-        if gathered > 0 {
-            writeln!(out, "{} read and not sent", lines(gathered))?;
+        if buffered > 0 {
+            writeln!(out, "{} read but not sent", format_line_count(buffered))?;
         }
         Ok(())
     }
 }
 
 pub(super) async fn run(args: WriteArgs) -> anyhow::Result<()> {
-    let mut tally = Tally::default();
+    let mut counts = WriteCounts::default();
     let started = Instant::now();
-    let result = super::interruptible(send_all(&args, &mut tally)).await;
-    // Nobody may hear it any more: that changes neither the work nor how it ended.
-    let say = |what: &str| drop(writeln!(io::stderr(), "{what}"));
+    let result = super::interruptible(send_all(&args, &mut counts)).await;
+    // Ignore a closed stderr. It must affect neither the writes nor the exit code.
+    let print_status = |message: &str| drop(writeln!(io::stderr(), "{message}"));
     let seconds = started.elapsed().as_secs_f64();
-    let rate = tally.stored as f64 / seconds.max(1e-3);
-    let told = format!("stored {} in {seconds:.1} s · {}/s", lines(tally.stored), lines(rate as u64));
+    let rate = counts.stored as f64 / seconds.max(1e-3);
+    let summary = format!("stored {} in {seconds:.1} s · {}/s", format_line_count(counts.stored), format_line_count(rate as u64));
     if result.is_err() {
-        let _ = tally.tell_left_behind(&mut io::stderr());
+        let _ = counts.report_unfinished(&mut io::stderr());
     }
     match result {
-        Ok(()) => say(&told),
-        // Where nobody ever answered there is nothing to sum up.
-        Err(error) if tally.stored + tally.refused == 0 => return Err(error),
+        Ok(()) => print_status(&summary),
+        // Skip the summary if no batch was ever acknowledged.
+        Err(error) if counts.stored + counts.rejected == 0 => return Err(error),
         Err(error) => {
-            say(&told);
-            if matches!(error.downcast_ref(), Some(Exit::Interrupted)) {
+            print_status(&summary);
+            if matches!(error.downcast_ref(), Some(ExitError::Interrupted)) {
                 return Err(error);
             }
-            let was_not = if tally.under_way > 0 { "sent" } else { "stored" };
-            return Err(Exit::Partly(format!("{}; what comes after the lines above was not {was_not}", super::told(&error))).into());
+            let verb = if counts.in_flight > 0 { "sent" } else { "stored" };
+            return Err(ExitError::Partial(format!("{}; the remaining input was not {verb}", super::format_error_chain(&error))).into());
         }
     }
-    match (tally.stored, tally.refused) {
+    match (counts.stored, counts.rejected) {
         (_, 0) => Ok(()),
-        (0, 1) => Err(Exit::Failed("the only line was refused".to_owned()).into()),
-        (0, refused) => Err(Exit::Failed(format!("all {} were refused", lines(refused))).into()),
-        (_, refused) => Err(Exit::Partly(format!("refused {}, the others are stored", lines(refused))).into()),
+        (0, 1) => Err(ExitError::Failed("the only line was rejected".to_owned()).into()),
+        (0, rejected) => Err(ExitError::Failed(format!("all {} were rejected", format_line_count(rejected))).into()),
+        (_, rejected) => Err(ExitError::Partial(format!("rejected {}; all other lines were stored", format_line_count(rejected))).into()),
     }
 }
 
-async fn send_all(args: &WriteArgs, tally: &mut Tally) -> anyhow::Result<()> {
+async fn send_all(args: &WriteArgs, counts: &mut WriteCounts) -> anyhow::Result<()> {
     let client = Client::new(&args.server)?;
     let inputs = if args.files.is_empty() { vec![PathBuf::from("-")] } else { args.files.clone() };
     let bar = progress_bar(&inputs);
-    let mut sender = Sender { client, args, bar: bar.clone(), run: fresh_id(), batches: 0, was_there: false };
+    let mut sender = BatchSender { client, args, bar: bar.clone(), run_id: random_run_id(), batch_sequence: 0, was_reachable: false };
     for input in &inputs {
         let (name, reader): (String, Box<dyn Read + Send>) = if input == Path::new("-") {
             ("standard input".to_owned(), Box::new(io::stdin()))
@@ -133,10 +137,12 @@ async fn send_all(args: &WriteArgs, tally: &mut Tally) -> anyhow::Result<()> {
             let file = File::open(input).with_context(|| format!("could not open {}", input.display()))?;
             (input.display().to_string(), Box::new(file))
         };
-        // Counted as the file has them, compressed or not; hardly more is read than was sent.
-        let mut batches = Batches::new(Box::new(bar.wrap_read(reader)), args.batch as usize, tally.gathered.clone());
+        // Progress is measured in raw file bytes, before decompression. Read-ahead is small, so
+        // this closely tracks the bytes sent.
+        let mut batches = LineBatcher::new(Box::new(bar.wrap_read(reader)), args.batch as usize, counts.buffered.clone());
         loop {
-            // Reading may block for ever on a terminal or a pipe: not on the thread that listens for Ctrl-C.
+            // Reading a terminal or pipe may block forever. Use a blocking thread so that Ctrl-C is
+            // still handled.
             let next;
             (batches, next) = tokio::task::spawn_blocking(move || {
                 let next = batches.next_batch();
@@ -144,7 +150,7 @@ async fn send_all(args: &WriteArgs, tally: &mut Tally) -> anyhow::Result<()> {
             })
             .await?;
             match next.with_context(|| format!("could not read {name}"))? {
-                Some(batch) => sender.send(&name, batch, tally).await?,
+                Some(batch) => sender.send(&name, batch, counts).await?,
                 None => break,
             }
         }
@@ -153,154 +159,157 @@ async fn send_all(args: &WriteArgs, tally: &mut Tally) -> anyhow::Result<()> {
     Ok(())
 }
 
-struct Sender<'a> {
+struct BatchSender<'a> {
     client: Client,
     args: &'a WriteArgs,
     bar: ProgressBar,
-    /// Makes the idempotency keys of this run its own.
-    run: u128,
-    batches: u64,
-    /// Whether the server has ever been reached.
-    was_there: bool,
+    /// Random prefix that makes this run's idempotency keys unique.
+    run_id: u128,
+    batch_sequence: u64,
+    /// Whether any connection to the server has succeeded.
+    was_reachable: bool,
 }
 
-impl Sender<'_> {
-    async fn send(&mut self, name: &str, batch: Batch, tally: &mut Tally) -> anyhow::Result<()> {
-        let body = if self.args.gzip { compressed(&batch.text) } else { batch.text.clone() };
-        let key = format!("{:032x}-{}", self.run, self.batches);
-        self.batches += 1;
-        tally.under_way = batch.lines;
-        match self.until_answered(body, &key, tally).await {
-            Ok(()) => tally.stored += batch.lines,
+impl BatchSender<'_> {
+    async fn send(&mut self, name: &str, batch: Batch, counts: &mut WriteCounts) -> anyhow::Result<()> {
+        let body = if self.args.gzip { gzip_compress(&batch.text) } else { batch.text.clone() };
+        let key = format!("{:032x}-{}", self.run_id, self.batch_sequence);
+        self.batch_sequence += 1;
+        counts.in_flight = batch.lines;
+        match self.send_with_retry(body, &key, counts).await {
+            Ok(()) => counts.stored += batch.lines,
             Err(error) => {
-                let client::Error::Refused(refused) = &error else { return Err(error.into()) };
-                let Some(answer) = Answer::of(refused) else { return Err(error.into()) };
-                self.tell_refused(name, &batch, &answer, tally);
+                let client::Error::Rejected(rejected) = &error else { return Err(error.into()) };
+                let Some(response) = WriteErrorBody::from_response(rejected) else { return Err(error.into()) };
+                self.report_rejected_lines(name, &batch, &response, counts);
             }
         }
-        tally.under_way = 0;
+        counts.in_flight = 0;
         Ok(())
     }
 
-    async fn until_answered(&mut self, body: Bytes, key: &str, tally: &mut Tally) -> Result<(), client::Error> {
+    async fn send_with_retry(&mut self, body: Bytes, key: &str, counts: &mut WriteCounts) -> Result<(), client::Error> {
         let parameters = [("db", self.args.server.db.as_str()), ("precision", self.args.precision.as_str())];
         let mut headers = vec![("content-type", "text/plain; charset=utf-8"), ("idempotency-key", key)];
         if self.args.gzip {
             headers.push(("content-encoding", "gzip"));
         }
         let started = Instant::now();
-        let mut pause = Duration::from_millis(50);
-        // Whether a try may have stored the lines: that later ones are refused says nothing about it.
-        let mut is_open = false;
+        let mut backoff = Duration::from_millis(50);
+        // Whether any attempt may have stored the lines. A later rejection does not rule that out.
+        let mut may_be_stored = false;
         let error = loop {
-            let sent = self.client.send(Method::POST, "/api/v3/write_lp", &parameters, &headers, body.clone());
-            let answered = tokio::time::timeout(LONGEST_ANSWER, sent).await;
-            self.was_there |= !matches!(answered, Ok(Err(client::Error::Unreachable { .. })));
-            let error = match answered {
-                Ok(Ok(answer)) if answer.status() == StatusCode::NO_CONTENT => return Ok(()),
-                Ok(Ok(answer)) => client::Error::Stranger { url: self.client.url().to_owned(), status: answer.status() },
+            let request = self.client.send(Method::POST, "/api/v3/write_lp", &parameters, &headers, body.clone());
+            let result = tokio::time::timeout(REQUEST_TIMEOUT, request).await;
+            self.was_reachable |= !matches!(result, Ok(Err(client::Error::Unreachable { .. })));
+            let error = match result {
+                Ok(Ok(response)) if response.status() == StatusCode::NO_CONTENT => return Ok(()),
+                Ok(Ok(response)) => client::Error::UnexpectedResponse { url: self.client.url().to_owned(), status: response.status() },
                 Ok(Err(error)) => error,
-                Err(_) => client::Error::Broke { url: self.client.url().to_owned(), why: "it does not answer".to_owned() },
+                Err(_) => client::Error::ConnectionLost { url: self.client.url().to_owned(), reason: "request timed out".to_owned() },
             };
-            is_open |= leaves_open(&error);
+            may_be_stored |= is_outcome_unknown(&error);
             let wait = match &error {
-                client::Error::Refused(refused) if refused.status == StatusCode::SERVICE_UNAVAILABLE => {
-                    refused.retry_after.unwrap_or(pause)
+                client::Error::Rejected(rejected) if rejected.status == StatusCode::SERVICE_UNAVAILABLE => {
+                    rejected.retry_after.unwrap_or(backoff)
                 }
-                client::Error::Refused(refused) if refused.status == StatusCode::INTERNAL_SERVER_ERROR => pause,
-                client::Error::Broke { .. } | client::Error::BrokeOff(_) => pause,
-                // A server that never was there is an address typed wrong; one that was may be on its way back.
-                client::Error::Unreachable { .. } if self.was_there => pause,
+                client::Error::Rejected(rejected) if rejected.status == StatusCode::INTERNAL_SERVER_ERROR => backoff,
+                client::Error::ConnectionLost { .. } | client::Error::TruncatedResponse(_) => backoff,
+                // A server that was never reachable suggests a wrong URL. One that was reachable
+                // may be restarting.
+                client::Error::Unreachable { .. } if self.was_reachable => backoff,
                 _ => break error,
             };
             if started.elapsed() + wait > self.args.patience.0 {
                 break error;
             }
-            tally.resent += 1;
-            self.bar.set_message(format!("· sending again: {}", printable(&error.to_string())));
+            counts.retries += 1;
+            self.bar.set_message(format!("· retrying: {}", escape_control_chars(&error.to_string())));
             tokio::time::sleep(wait).await;
             self.bar.set_message("");
-            pause = (pause * 2).min(Duration::from_secs(2));
+            backoff = (backoff * 2).min(Duration::from_secs(2));
         };
-        if !is_open {
-            tally.under_way = 0;
+        if !may_be_stored {
+            counts.in_flight = 0;
         }
         Err(error)
     }
 
-    fn tell_refused(&self, name: &str, batch: &Batch, answer: &Answer, tally: &mut Tally) {
-        for (line, told) in answer.data.iter().zip(tally.refused..) {
-            if told < MOST_REFUSALS_PRINTED {
-                let at = batch.first_line + line.line_number.saturating_sub(1);
+    fn report_rejected_lines(&self, name: &str, batch: &Batch, response: &WriteErrorBody, counts: &mut WriteCounts) {
+        for (line, index) in response.data.iter().zip(counts.rejected..) {
+            if index < MAX_PRINTED_REJECTIONS {
+                let line_number = batch.first_line + line.line_number.saturating_sub(1);
                 let text: String = line.original_line.chars().take(200).collect();
-                // The others are sent though nobody reads this.
-                let why = printable(&line.error_message);
-                self.bar.suspend(|| drop(writeln!(io::stderr(), "{name}:{at}: {why}: {}", printable(&text))));
-            } else if told == MOST_REFUSALS_PRINTED {
-                self.bar.suspend(|| drop(writeln!(io::stderr(), "… and more refused lines, which are only counted")));
+                // Keep sending even if stderr is closed.
+                let reason = escape_control_chars(&line.error_message);
+                self.bar.suspend(|| drop(writeln!(io::stderr(), "{name}:{line_number}: {reason}: {}", escape_control_chars(&text))));
+            } else if index == MAX_PRINTED_REJECTIONS {
+                self.bar.suspend(|| drop(writeln!(io::stderr(), "… further rejected lines are counted but not shown")));
             }
         }
-        let partly = answer.error.starts_with("partial write");
-        let refused = if partly { answer.refused().min(batch.lines) } else { batch.lines };
-        tally.refused += refused;
-        tally.stored += batch.lines - refused;
+        let is_partial = response.error.starts_with("partial write");
+        let rejected = if is_partial { response.rejected_count().min(batch.lines) } else { batch.lines };
+        counts.rejected += rejected;
+        counts.stored += batch.lines - rejected;
     }
 }
 
-/// Whether lines may be stored though there was no other answer than this.
-fn leaves_open(error: &client::Error) -> bool {
+/// Returns whether the lines may have been stored despite `error`.
+fn is_outcome_unknown(error: &client::Error) -> bool {
     match error {
-        client::Error::Refused(refused) => refused.status.is_server_error(),
-        client::Error::Broke { .. } | client::Error::BrokeOff(_) => true,
+        client::Error::Rejected(rejected) => rejected.status.is_server_error(),
+        client::Error::ConnectionLost { .. } | client::Error::TruncatedResponse(_) => true,
         _ => false,
     }
 }
 
-/// A number that no other run has.
-#[expect(clippy::disallowed_methods, reason = "the command line is where chance may come from the machine")]
-fn fresh_id() -> u128 {
+/// Returns a random ID for this run.
+#[expect(clippy::disallowed_methods, reason = "the CLI is allowed to use OS randomness")]
+fn random_run_id() -> u128 {
     rand::random()
 }
 
-/// The body of a 400 about lines.
+/// Body of a 400 response that lists rejected lines.
 #[derive(Debug, Deserialize)]
-struct Answer {
+struct WriteErrorBody {
     error: String,
     #[serde(default)]
     message: String,
     #[serde(default)]
-    data: Vec<BadLine>,
+    data: Vec<RejectedLine>,
 }
 
 #[derive(Debug, Deserialize)]
-struct BadLine {
+struct RejectedLine {
     line_number: u64,
     #[serde(default)]
     original_line: String,
     error_message: String,
 }
 
-impl Answer {
-    /// How many lines were refused: the answer lists the first 1,000 only, its message counts them all.
-    fn refused(&self) -> u64 {
-        let counted = self.message.split_once(' ').and_then(|(number, rest)| rest.starts_with("line").then(|| number.parse().ok())?);
-        (self.data.len() as u64).max(counted.unwrap_or(0))
+impl WriteErrorBody {
+    /// Returns the number of rejected lines. The response lists only the first 1,000, but its
+    /// message contains the total.
+    fn rejected_count(&self) -> u64 {
+        let total = self.message.split_once(' ').and_then(|(number, rest)| rest.starts_with("line").then(|| number.parse().ok())?);
+        (self.data.len() as u64).max(total.unwrap_or(0))
     }
 
-    fn of(refused: &Refused) -> Option<Answer> {
-        if refused.status != StatusCode::BAD_REQUEST {
+    fn from_response(rejected: &ErrorResponse) -> Option<WriteErrorBody> {
+        if rejected.status != StatusCode::BAD_REQUEST {
             return None;
         }
-        serde_json::from_slice::<Answer>(&refused.body).ok().filter(|answer| !answer.data.is_empty())
+        serde_json::from_slice::<WriteErrorBody>(&rejected.body).ok().filter(|response| !response.data.is_empty())
     }
 }
 
-fn compressed(text: &[u8]) -> Bytes {
+fn gzip_compress(text: &[u8]) -> Bytes {
     let mut encoder = flate2::write::GzEncoder::new(Vec::with_capacity(text.len() / 4), flate2::Compression::fast());
-    encoder.write_all(text).and_then(|()| encoder.finish()).expect("writing to memory does not fail").into()
+    encoder.write_all(text).and_then(|()| encoder.finish()).expect("writing to a Vec cannot fail").into()
 }
 
-/// A bar with rate and remaining time where all inputs are files, a counter otherwise; hidden outside of a terminal.
+/// Creates a bar with rate and ETA if all inputs are regular files, and a byte counter otherwise.
+/// Hidden if stderr is not a terminal.
 fn progress_bar(inputs: &[PathBuf]) -> ProgressBar {
     let total: Option<u64> = inputs.iter().map(|path| std::fs::metadata(path).ok().filter(|m| m.is_file()).map(|m| m.len())).sum();
     let (bar, template) = match total {
@@ -310,7 +319,7 @@ fn progress_bar(inputs: &[PathBuf]) -> ProgressBar {
     bar.with_style(ProgressStyle::with_template(template).expect("the template is constant"))
 }
 
-/// So many lines, in words.
-fn lines(number: u64) -> String {
-    format!("{} line{}", thousands(number), if number == 1 { "" } else { "s" })
+/// Formats a line count, such as "1 line" or "1,000 lines".
+fn format_line_count(number: u64) -> String {
+    format!("{} line{}", format_thousands(number), if number == 1 { "" } else { "s" })
 }

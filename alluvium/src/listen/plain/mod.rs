@@ -1,11 +1,14 @@
-//! Plain writes, answered without hyper: a device sends the same head again and again, with a few lines behind it.
+//! HTTP fast path for small writes, which bypasses hyper. Devices typically repeat the same headers
+//! with a few lines of body.
 //!
-//! What a head means is found out once a connection, and a request that repeats it costs a comparison (`template.rs`); the gate is asked for
-//! each all the same. Its answer is the one that it would get through hyper, from the same code of [`ingest`].
+//! Headers are parsed once per connection, and a request that repeats them costs one byte
+//! comparison (see `header_cache`). The credential is still revalidated for every request. The
+//! response is produced by the same [`ingest`] code as on the hyper path and is identical.
 //!
-//! It refuses no head by itself and keeps no pace. With the first surprise (another kind of request, a head in pieces, a body that is large or
-//! late, a sender who is not let in, a node that drains) hyper gets all bytes that have no answer, and keeps the connection.
-//! See `docs/decisions/0019`.
+//! The fast path never rejects headers and does not enforce a minimum body rate. On anything
+//! unusual (another kind of request, fragmented headers, a large or late body, failed
+//! authentication, shutdown) it passes all unprocessed bytes to hyper, which keeps the connection.
+//! See decision 0019.
 
 mod template;
 
@@ -19,185 +22,200 @@ use bytes::{Buf, Bytes, BytesMut};
 use cluster::{Access, trace};
 use http::{Request, Response, StatusCode};
 use ingest::RequestId;
-use ingest::http::{Begun, WriteHead};
+use ingest::http::{DrainPermit, PreparedWrite};
 use model::Timestamp;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::Instant;
 use tracing::Instrument;
 
-use self::template::{Lengths, Template};
-use super::activity::{Activity, UnderWay};
-use super::answer::{is_sampled, span, tell_answered};
-use super::gate::Pass;
-use super::refuse::{dialect_of, said, write_names};
-use super::{Doors, routes, threads};
+use self::template::{HeaderTemplate, RequestLengths};
+use super::activity::{ConnectionState, RequestGuard};
+use super::answer::{is_sampled, log_completion, request_span};
+use super::gate::Credential;
+use super::refuse::{dialect_for_uri, error_response_in_dialect, write_common_headers};
+use super::{HttpServices, routes, threads};
 
-/// Room for what one read brings; that of a larger request or answer is not kept.
-const READ_BYTES: usize = 8 << 10;
-/// How long a body may come after its head: many clients send them apart, and Nagle's algorithm holds it back for 40 ms.
-const BODY_WAIT: Duration = Duration::from_millis(50);
+/// Size of the read buffer. Buffers that grow beyond it for a large request or response are
+/// released afterwards.
+const READ_BUFFER_BYTES: usize = 8 << 10;
+/// Maximum time to wait for the body after the headers. Many clients send them separately, and
+/// Nagle's algorithm delays the body by 40 ms.
+const BODY_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// The head that a connection has sent last, and what follows from it.
-struct Known {
-    template: Template,
+/// The connection's most recent request headers and everything derived from them.
+struct CachedRequest {
+    template: HeaderTemplate,
     request: Request<()>,
     route: Option<usize>,
-    pass: Pass,
-    write: WriteHead,
+    credential: Credential,
+    write: PreparedWrite,
 }
 
-/// What was read of a connection and has no answer.
-pub(super) struct Rest {
+/// Input that the fast path has read but not handled.
+pub(super) struct UnprocessedInput {
     pub(super) bytes: Bytes,
-    /// Whether the connection begins with it.
+    /// Whether these are the first bytes of the connection.
     pub(super) is_first: bool,
-    /// Of its first request, where only the body was missing.
-    pub(super) begun: Option<Begun>,
+    /// Drain permit of the first request, if it was accepted and only its body was missing.
+    pub(super) drain_permit: Option<DrainPermit>,
 }
 
-/// Answers requests for as long as they are plain writes. Gives what it has read from the first other one on; `None`: the connection has ended well.
-pub(super) async fn answer<S>(socket: &mut S, doors: &Doors, activity: &Arc<Activity>) -> io::Result<Option<Rest>>
+/// Serves requests for as long as they qualify for the fast path. Returns the input from the first
+/// other request onwards, or `None` if the connection was closed cleanly.
+pub(super) async fn serve_fast_path<S>(
+    socket: &mut S,
+    services: &HttpServices,
+    state: &Arc<ConnectionState>,
+) -> io::Result<Option<UnprocessedInput>>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    let (mut received, mut answer, mut date) = (BytesMut::new(), Vec::new(), Date::default());
-    let mut last: Option<Known> = None;
-    while !received.is_empty() || has_more(socket, &mut received, activity).await? {
+    let (mut received, mut output, mut date) = (BytesMut::new(), Vec::new(), DateCache::default());
+    let mut last: Option<CachedRequest> = None;
+    while !received.is_empty() || wait_for_request(socket, &mut received, state).await? {
         let is_first = last.is_none();
-        let rest = |received: BytesMut, begun| Ok(Some(Rest { bytes: received.freeze(), is_first, begun }));
-        let Some(((known, lengths), begun)) = doors.know(&mut last, &received).zip(Begun::now(&doors.ingest).ok()) else {
-            return rest(received, None);
+        let fall_back = |received: BytesMut, drain_permit| Ok(Some(UnprocessedInput { bytes: received.freeze(), is_first, drain_permit }));
+        let Some(((cached, lengths), drain_permit)) =
+            services.match_fast_path(&mut last, &received).zip(DrainPermit::acquire(&services.ingest).ok())
+        else {
+            return fall_back(received, None);
         };
-        let (under_way, started) = (activity.began(false), Instant::now());
-        let is_whole = is_there_soon(socket, &mut received, lengths.head + lengths.body).await;
-        let Some(access) = doors.gate.admit_again(&known.pass).ok().filter(|_| is_whole) else { return rest(received, Some(begun)) };
+        let (guard, started) = (state.begin_request(false), Instant::now());
+        let is_complete = read_with_timeout(socket, &mut received, lengths.headers + lengths.body).await;
+        let Some(access) = services.authenticator.revalidate(&cached.credential).ok().filter(|_| is_complete) else {
+            return fall_back(received, Some(drain_permit));
+        };
         let body = take_body(&mut received, lengths);
 
-        threads::note_request();
-        let (mut counted, id) = (doors.metrics.begin(known.route, under_way, started), doors.ingest.next_request_id());
-        let response = doors.write(known, begun, body, &access, counted.under_way(), id).await;
-        counted.answered(response.status().as_u16());
-        let is_last = activity.is_closing();
-        spell(response, id, date.at(doors.ingest.now()), is_last, &mut answer).await?;
-        socket.write_all(&answer).await?;
+        threads::record_request();
+        let (mut tracker, id) = (services.metrics.track_request(cached.route, guard, started), services.ingest.next_request_id());
+        let response = services.execute_fast_write(cached, drain_permit, body, &access, tracker.guard(), id).await;
+        tracker.set_status(response.status().as_u16());
+        let should_close = state.is_closing();
+        encode_response(response, id, date.format(services.ingest.now()), should_close, &mut output).await?;
+        socket.write_all(&output).await?;
         socket.flush().await?;
-        if answer.len() > READ_BYTES {
-            answer = Vec::new();
+        if output.len() > READ_BUFFER_BYTES {
+            output = Vec::new();
         }
-        if is_last {
+        if should_close {
             break;
         }
     }
     socket.shutdown().await.map(|()| None)
 }
 
-/// Waits for the beginning of another request; `false` if there is to be none.
-async fn has_more(socket: &mut (impl AsyncRead + Unpin), received: &mut BytesMut, activity: &Activity) -> io::Result<bool> {
-    received.reserve(READ_BYTES);
+/// Waits for the start of the next request. Returns `false` on EOF or if the connection is closing.
+async fn wait_for_request(socket: &mut (impl AsyncRead + Unpin), received: &mut BytesMut, state: &ConnectionState) -> io::Result<bool> {
+    received.reserve(READ_BUFFER_BYTES);
     tokio::select! {
         biased;
         read = socket.read_buf(received) => Ok(read? > 0),
-        () = activity.closing() => Ok(false),
+        () = state.wait_closing() => Ok(false),
     }
 }
 
-/// Reads until there are so many bytes; whether they have come in time. A socket that fails is left to hyper too, who answers and counts.
-async fn is_there_soon(socket: &mut (impl AsyncRead + Unpin), received: &mut BytesMut, bytes: usize) -> bool {
+/// Reads until `bytes` bytes are buffered and returns whether they arrived in time. Socket errors
+/// are left to hyper, which responds and records metrics.
+async fn read_with_timeout(socket: &mut (impl AsyncRead + Unpin), received: &mut BytesMut, bytes: usize) -> bool {
     if received.len() < bytes {
         received.reserve(bytes - received.len());
-        let rest = async { while received.len() < bytes && matches!(socket.read_buf(received).await, Ok(1..)) {} };
-        let _ = tokio::time::timeout(BODY_WAIT, rest).await; // The length tells.
+        let read_remaining = async { while received.len() < bytes && matches!(socket.read_buf(received).await, Ok(1..)) {} };
+        let _ = tokio::time::timeout(BODY_TIMEOUT, read_remaining).await; // The length check below detects a timeout.
     }
     received.len() >= bytes
 }
 
-/// Takes a whole request off the front, and gives its body.
-fn take_body(received: &mut BytesMut, lengths: Lengths) -> Bytes {
-    received.advance(lengths.head);
+/// Removes a complete request from the front of the buffer and returns its body.
+fn take_body(received: &mut BytesMut, lengths: RequestLengths) -> Bytes {
+    received.advance(lengths.headers);
     let body = received.split_to(lengths.body).freeze();
-    // Old clients send an empty line behind it (RFC 9112, 2.2).
+    // Old clients send an empty line after the body (RFC 9112, section 2.2).
     if received.starts_with(b"\r\n") {
         received.advance(2);
     }
-    if lengths.head + lengths.body > READ_BYTES {
-        // The larger room goes with the body.
+    if lengths.headers + lengths.body > READ_BUFFER_BYTES {
+        // Switch to a new buffer, so that the large allocation is freed with the body.
         *received = BytesMut::from(&received[..]);
     }
     body
 }
 
-impl Doors {
-    /// The plain write that `bytes` begin with, if they do and its sender comes in: by the `last` one's head, or in its place.
-    fn know<'a>(&self, last: &'a mut Option<Known>, bytes: &[u8]) -> Option<(&'a Known, Lengths)> {
-        if let Some(lengths) = last.as_ref().and_then(|last| last.template.lengths(bytes)) {
+impl HttpServices {
+    /// Matches the start of `bytes` against the cached headers in `last`, or else parses,
+    /// authenticates and caches new ones. Returns `None` if the request does not qualify for the
+    /// fast path.
+    fn match_fast_path<'a>(&self, last: &'a mut Option<CachedRequest>, bytes: &[u8]) -> Option<(&'a CachedRequest, RequestLengths)> {
+        if let Some(lengths) = last.as_ref().and_then(|last| last.template.match_request(bytes)) {
             return Some((last.as_ref()?, lengths));
         }
-        let (template, request) = Template::learn(bytes)?;
-        let (lengths, write) = (template.lengths(bytes)?, WriteHead::of(&request)?);
+        let (template, request) = HeaderTemplate::parse(bytes)?;
+        let (lengths, write) = (template.match_request(bytes)?, PreparedWrite::from_request(&request)?);
         let route = routes::find(request.uri().path());
-        let pass = Pass::of(&self.gate.admit(&request, route).ok()?);
-        Some((last.insert(Known { template, request, route, pass, write }), lengths))
+        let credential = Credential::from_access(&self.authenticator.authenticate(&request, route).ok()?);
+        Some((last.insert(CachedRequest { template, request, route, credential, write }), lengths))
     }
 
-    /// What becomes of a plain write, or that the node has no more time to find out.
-    async fn write(
+    /// Executes a fast-path write. Returns 503 if the shutdown deadline passes first.
+    async fn execute_fast_write(
         &self,
-        known: &Known,
-        begun: Begun,
+        cached: &CachedRequest,
+        drain_permit: DrainPermit,
         body: Bytes,
         access: &Access,
-        under_way: &UnderWay,
+        guard: &RequestGuard,
         id: RequestId,
     ) -> Response<Body> {
-        let (span, traced) = span(&known.request, true, id);
-        let is_sampled = traced.is_some() && is_sampled(&known.request);
-        let writing = pin!(trace::within(traced, known.write.write(&self.ingest, begun, body, access, id)).instrument(span.clone()));
+        let (span, traceparent) = request_span(&cached.request, true, id);
+        let is_sampled = traceparent.is_some() && is_sampled(&cached.request);
+        let writing =
+            pin!(trace::with_trace(traceparent, cached.write.write(&self.ingest, drain_permit, body, access, id)).instrument(span.clone()));
         let response = tokio::select! {
             biased;
             response = writing => response,
-            () = under_way.out_of_time() => {
-                said(StatusCode::SERVICE_UNAVAILABLE, dialect_of(known.request.uri()), &ingest::Error::ShuttingDown.to_string(), id)
+            () = guard.wait_shutdown_deadline() => {
+                error_response_in_dialect(StatusCode::SERVICE_UNAVAILABLE, dialect_for_uri(cached.request.uri()), &ingest::Error::ShuttingDown.to_string(), id)
             }
         };
-        tell_answered(&span, is_sampled, response.status().as_u16());
+        log_completion(&span, is_sampled, response.status().as_u16());
         response
     }
 }
 
-/// Puts the bytes of an answer in the place of the last one's.
-async fn spell(response: Response<Body>, id: RequestId, date: &str, is_last: bool, answer: &mut Vec<u8>) -> io::Result<()> {
-    let (head, body) = response.into_parts();
-    answer.clear();
-    for piece in ["HTTP/1.1 ", head.status.as_str(), " ", head.status.canonical_reason().unwrap_or_default(), "\r\n"] {
-        answer.extend_from_slice(piece.as_bytes());
+/// Serializes `response` as HTTP/1.1 into `output`, replacing its contents.
+async fn encode_response(response: Response<Body>, id: RequestId, date: &str, should_close: bool, output: &mut Vec<u8>) -> io::Result<()> {
+    let (parts, body) = response.into_parts();
+    output.clear();
+    for part in ["HTTP/1.1 ", parts.status.as_str(), " ", parts.status.canonical_reason().unwrap_or_default(), "\r\n"] {
+        output.extend_from_slice(part.as_bytes());
     }
-    let mut line =
-        |name: &str, value: &[u8]| [name.as_bytes(), b": ", value, b"\r\n"].iter().for_each(|piece| answer.extend_from_slice(piece));
-    head.headers.iter().for_each(|(name, value)| line(name.as_str(), value.as_bytes()));
-    if is_last {
-        line("connection", b"close");
+    let mut write_header =
+        |name: &str, value: &[u8]| [name.as_bytes(), b": ", value, b"\r\n"].iter().for_each(|part| output.extend_from_slice(part));
+    parts.headers.iter().for_each(|(name, value)| write_header(name.as_str(), value.as_bytes()));
+    if should_close {
+        write_header("connection", b"close");
     }
-    line("date", date.as_bytes());
-    write_names(id, answer);
-    if head.status == StatusCode::NO_CONTENT {
-        answer.extend_from_slice(b"\r\n");
+    write_header("date", date.as_bytes());
+    write_common_headers(id, output);
+    if parts.status == StatusCode::NO_CONTENT {
+        output.extend_from_slice(b"\r\n");
         return Ok(());
     }
     let body = axum::body::to_bytes(body, usize::MAX).await.map_err(io::Error::other)?;
-    write!(answer, "content-length: {}\r\n\r\n", body.len())?;
-    answer.extend_from_slice(&body);
+    write!(output, "content-length: {}\r\n\r\n", body.len())?;
+    output.extend_from_slice(&body);
     Ok(())
 }
 
-/// The value of the header `Date`, spelled once a second.
+/// Cached value of the `DateCache` header, reformatted at most once per second.
 #[derive(Default)]
-struct Date {
+struct DateCache {
     seconds: Option<u64>,
     text: String,
 }
 
-impl Date {
-    fn at(&mut self, now: Timestamp) -> &str {
+impl DateCache {
+    fn format(&mut self, now: Timestamp) -> &str {
         let seconds = Duration::from_nanos(now.0.max(0).cast_unsigned()).as_secs();
         if self.seconds.replace(seconds) != Some(seconds) {
             self.text = httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_secs(seconds));

@@ -1,69 +1,76 @@
-//! The head of a plain write, and how the next one of its connection is known by it.
+//! Header template with which the fast path recognizes repeated requests on a connection.
 //!
-//! A head is plain if nothing in it bears on the connection or leaves a doubt about where the request ends (RFC 9112, 6.3 and 11.2): `POST` of
-//! a path by HTTP/1.1, one `Content-Length` of digits, lines that end with CRLF, and no `Transfer-Encoding`, `Expect`, `Upgrade` or
-//! `Connection` other than `keep-alive`. It is read by hyper's own parser. Nothing is refused here: what is not plain is not understood.
+//! Headers qualify if they do not affect the connection and leave the request's length unambiguous
+//! (RFC 9112, sections 6.3 and 11.2): an HTTP/1.1 `POST` to a path, exactly one all-digit
+//! `Content-Length`, CRLF line endings, no `Transfer-Encoding`, `Expect` or `Upgrade`, and no
+//! `Connection` other than `keep-alive`.
+//!
+//! They are parsed with `httparse`, as in hyper. Nothing is rejected here; other requests simply do
+//! not match.
 
 use http::{HeaderName, HeaderValue, Method, Request, header};
 
-/// Bytes and headers of a plain head.
-const HEAD_BYTES: usize = 4 << 10;
-const HEADERS: usize = 32;
-/// Bytes of a plain body. They are read before admission hears of them; hyper holds more of a head.
-pub(super) const BODY_BYTES: usize = 64 << 10;
-const LENGTH_DIGITS: usize = BODY_BYTES.ilog10() as usize + 1;
+/// Maximum size of the headers on the fast path. `MAX_HEADERS` limits their number.
+const MAX_HEADER_BYTES: usize = 4 << 10;
+const MAX_HEADERS: usize = 32;
+/// Maximum body size on the fast path. The body is read before admission control, but hyper buffers
+/// more than this for headers alone.
+pub(super) const MAX_BODY_BYTES: usize = 64 << 10;
+const MAX_LENGTH_DIGITS: usize = MAX_BODY_BYTES.ilog10() as usize + 1;
 
-/// A plain head without the digits of its length.
+/// Raw request headers, split around the digits of `Content-Length`.
 #[derive(Debug)]
-pub(super) struct Template {
-    before: Box<[u8]>,
-    behind: Box<[u8]>,
+pub(super) struct HeaderTemplate {
+    prefix: Box<[u8]>,
+    suffix: Box<[u8]>,
 }
 
-/// Bytes of a request's parts.
+/// Sizes of a request's headers and body, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Lengths {
-    pub(super) head: usize,
+pub(super) struct RequestLengths {
+    pub(super) headers: usize,
     pub(super) body: usize,
 }
 
-impl Template {
-    /// That of the request which `bytes` begin with, and what its head says; `None` unless all of it is there, and plain.
-    pub(super) fn learn(bytes: &[u8]) -> Option<(Template, Request<()>)> {
+impl HeaderTemplate {
+    /// Parses the request at the start of `bytes` into a template and a bodiless request. Returns
+    /// `None` if the headers are incomplete or do not qualify.
+    pub(super) fn parse(bytes: &[u8]) -> Option<(HeaderTemplate, Request<()>)> {
         if !bytes.starts_with(b"POST /") {
             return None;
         }
-        let mut headers = [httparse::EMPTY_HEADER; HEADERS];
+        let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
         let mut parsed = httparse::Request::new(&mut headers);
-        let httparse::Status::Complete(len) = parsed.parse(&bytes[..bytes.len().min(HEAD_BYTES)]).ok()? else { return None };
-        let head = &bytes[..len];
-        if parsed.version != Some(1) || head.windows(2).any(|pair| pair[1] == b'\n' && pair[0] != b'\r') {
+        let httparse::Status::Complete(len) = parsed.parse(&bytes[..bytes.len().min(MAX_HEADER_BYTES)]).ok()? else { return None };
+        let header_bytes = &bytes[..len];
+        if parsed.version != Some(1) || header_bytes.windows(2).any(|pair| pair[1] == b'\n' && pair[0] != b'\r') {
             return None;
         }
         let mut request = Request::builder().method(Method::POST).uri(parsed.path?).body(()).ok()?;
         let mut length = None;
         for &httparse::Header { name, value } in &*parsed.headers {
             let name = HeaderName::from_bytes(name.as_bytes()).ok()?;
-            let is_plain = match name {
+            let is_supported = match name {
                 header::CONTENT_LENGTH => length.replace(value).is_none() && !value.is_empty() && value.iter().all(u8::is_ascii_digit),
                 header::CONNECTION => value.eq_ignore_ascii_case(b"keep-alive"),
                 header::TRANSFER_ENCODING | header::EXPECT | header::UPGRADE => false,
                 _ => true,
             };
-            request.headers_mut().append(name, HeaderValue::from_bytes(value).ok().filter(|_| is_plain)?);
+            request.headers_mut().append(name, HeaderValue::from_bytes(value).ok().filter(|_| is_supported)?);
         }
         let digits = length?;
-        let (before, rest) = head.split_at(digits.as_ptr().addr() - head.as_ptr().addr());
-        Some((Template { before: before.into(), behind: rest[digits.len()..].into() }, request))
+        let (prefix, rest) = header_bytes.split_at(digits.as_ptr().addr() - header_bytes.as_ptr().addr());
+        Some((HeaderTemplate { prefix: prefix.into(), suffix: rest[digits.len()..].into() }, request))
     }
 
-    /// Those of the request which `bytes` begin with, if its head is this one byte for byte, with the length of a plain body.
-    pub(super) fn lengths(&self, bytes: &[u8]) -> Option<Lengths> {
-        let rest = bytes.strip_prefix(&*self.before)?;
-        let (digits, rest) = rest.split_at(rest.iter().take(LENGTH_DIGITS).take_while(|byte| byte.is_ascii_digit()).count());
+    /// Returns the lengths of the request at the start of `bytes` if its headers match this
+    /// template exactly, apart from a `Content-Length` within the limit.
+    pub(super) fn match_request(&self, bytes: &[u8]) -> Option<RequestLengths> {
+        let rest = bytes.strip_prefix(&*self.prefix)?;
+        let (digits, rest) = rest.split_at(rest.iter().take(MAX_LENGTH_DIGITS).take_while(|byte| byte.is_ascii_digit()).count());
         let body = digits.iter().fold(0, |length, digit| length * 10 + usize::from(digit - b'0'));
-        let head = self.before.len() + digits.len() + self.behind.len();
-        (!digits.is_empty() && body <= BODY_BYTES && rest.starts_with(&self.behind)).then_some(Lengths { head, body })
+        let headers = self.prefix.len() + digits.len() + self.suffix.len();
+        (!digits.is_empty() && body <= MAX_BODY_BYTES && rest.starts_with(&self.suffix)).then_some(RequestLengths { headers, body })
     }
 }
 
@@ -71,35 +78,36 @@ impl Template {
 mod tests {
     use super::*;
 
-    const HEAD: &str = "POST /write?db=d HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\nConnection: Keep-Alive\r\n\r\n";
+    const REQUEST_HEADERS: &str = "POST /write?db=d HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\nConnection: Keep-Alive\r\n\r\n";
 
-    fn lengths_of(text: &str) -> Option<Lengths> {
-        Template::learn(text.as_bytes())?.0.lengths(text.as_bytes())
+    fn lengths_of(text: &str) -> Option<RequestLengths> {
+        HeaderTemplate::parse(text.as_bytes())?.0.match_request(text.as_bytes())
     }
 
     #[test]
-    fn a_head_is_known_again_with_another_length_and_with_no_other_change() {
-        let (template, request) = Template::learn(HEAD.as_bytes()).unwrap();
+    fn template_matches_only_if_nothing_but_content_length_differs() {
+        let (template, request) = HeaderTemplate::parse(REQUEST_HEADERS.as_bytes()).unwrap();
         assert_eq!((request.uri().query(), request.headers().len()), (Some("db=d"), 3));
-        for (digits, body) in [("0", Some(0)), ("007", Some(7)), ("65536", Some(BODY_BYTES)), ("65537", None), ("000009", None), ("", None)]
+        for (digits, body) in
+            [("0", Some(0)), ("007", Some(7)), ("65536", Some(MAX_BODY_BYTES)), ("65537", None), ("000009", None), ("", None)]
         {
-            let head = HEAD.replace('9', digits);
-            let lengths = body.map(|body| Lengths { head: head.len(), body });
-            assert_eq!(template.lengths(format!("{head}12 more").as_bytes()), lengths, "{digits}");
+            let headers = REQUEST_HEADERS.replace('9', digits);
+            let lengths = body.map(|body| RequestLengths { headers: headers.len(), body });
+            assert_eq!(template.match_request(format!("{headers}12 more").as_bytes()), lengths, "{digits}");
         }
-        for at in 0..HEAD.len() {
-            assert_eq!(template.lengths(&HEAD.as_bytes()[..at]), None, "cut at {at}");
-            let mut other = HEAD.as_bytes().to_vec();
+        for at in 0..REQUEST_HEADERS.len() {
+            assert_eq!(template.match_request(&REQUEST_HEADERS.as_bytes()[..at]), None, "truncated at {at}");
+            let mut other = REQUEST_HEADERS.as_bytes().to_vec();
             other[at] ^= 0x40;
-            assert_eq!(template.lengths(&other), None, "changed at {at}");
+            assert_eq!(template.match_request(&other), None, "changed at {at}");
         }
     }
 
     #[test]
-    fn a_head_that_bears_on_its_connection_or_leaves_a_doubt_is_not_plain() {
-        assert_eq!(lengths_of(HEAD), Some(Lengths { head: HEAD.len(), body: 9 }));
-        let (long, many) = (format!("X: {}\r\nHost", "x".repeat(HEAD_BYTES)), "X: x\r\n".repeat(HEADERS) + "Host");
-        for (plain, other) in [
+    fn ambiguous_or_connection_level_headers_do_not_qualify() {
+        assert_eq!(lengths_of(REQUEST_HEADERS), Some(RequestLengths { headers: REQUEST_HEADERS.len(), body: 9 }));
+        let (long, many) = (format!("X: {}\r\nHost", "x".repeat(MAX_HEADER_BYTES)), "X: x\r\n".repeat(MAX_HEADERS) + "Host");
+        for (original, other) in [
             ("POST", "PUT"),
             ("POST", "\r\nPOST"),
             ("/write", "http://localhost/write"),
@@ -123,7 +131,7 @@ mod tests {
             ("\r\n\r\n", "\r\n\n"),
             ("\r\n\r\n", "\r\n"),
         ] {
-            assert_eq!(lengths_of(&HEAD.replace(plain, other)), None, "{other:?}");
+            assert_eq!(lengths_of(&REQUEST_HEADERS.replace(original, other)), None, "{other:?}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Databases, tables and columns: which there are, and what they take of a state.
+//! Schema commands (databases, tables and columns) and schema size accounting.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,63 +6,64 @@ use std::sync::Arc;
 use model::catalog::TableIndex;
 use model::schema::{
     DEFAULT_ROUTING_TAG, MAX_COLUMNS_PER_TABLE, MAX_DATABASES, MAX_SCHEMA_BYTES, MAX_TABLES_PER_DATABASE, NewColumn, SchemaError,
-    TIME_COLUMN, check_database_name, check_name,
+    TIME_COLUMN, validate_database_name, validate_name,
 };
 use model::{Catalog, DatabaseId, DatabaseSchema, TableId, TableSchema};
 
-use super::State;
-use crate::metadata::command::{Decided, OVERHEAD_BYTES};
+use super::ClusterState;
+use crate::metadata::command::{CommandResult, OVERHEAD_BYTES};
 
-/// Drops that are remembered: they are asked for again within seconds.
-const MAX_DROPS: usize = 64;
+/// Number of drops remembered for deduplication. Retries arrive within seconds.
+const MAX_RECENT_DROPS: usize = 64;
 
-impl State {
-    /// Whether tables and columns take all that they may: there are no new ones.
+impl ClusterState {
+    /// Returns whether the schema size limit has been reached, so that no tables or columns can be
+    /// added.
     pub(crate) fn has_full_schema(&self) -> bool {
         self.schema_bytes >= MAX_SCHEMA_BYTES
     }
 
-    pub(super) fn create_database(&mut self, name: &Arc<str>, routing_tag: Option<&Arc<str>>, retention_ns: Option<i64>) -> Decided {
+    pub(super) fn create_database(&mut self, name: &Arc<str>, routing_tag: Option<&Arc<str>>, retention_ns: Option<i64>) -> CommandResult {
         if let Some(existing) = self.catalog.databases.get(name) {
-            let is_alike = routing_tag.is_none_or(|asked| *asked == existing.routing_tag)
-                && retention_ns.is_none_or(|asked| Some(asked) == existing.retention_ns);
-            return match is_alike {
-                true => Decided::Done,
-                false => Decided::DatabaseExists { routing_tag: existing.routing_tag.clone() },
+            let is_identical = routing_tag.is_none_or(|requested| *requested == existing.routing_tag)
+                && retention_ns.is_none_or(|requested| Some(requested) == existing.retention_ns);
+            return match is_identical {
+                true => CommandResult::Done,
+                false => CommandResult::DatabaseExists { routing_tag: existing.routing_tag.clone() },
             };
         }
         let routing_tag = routing_tag.cloned().unwrap_or_else(|| DEFAULT_ROUTING_TAG.into());
-        if let Err(error) = check_database_name(name).and_then(|()| check_routing_tag(&routing_tag)) {
-            return Decided::Schema(error);
+        if let Err(error) = validate_database_name(name).and_then(|()| check_routing_tag(&routing_tag)) {
+            return CommandResult::Schema(error);
         }
         if self.catalog.databases.len() >= MAX_DATABASES {
-            return Decided::Schema(SchemaError::TooManyDatabases { limit: MAX_DATABASES });
+            return CommandResult::Schema(SchemaError::TooManyDatabases { limit: MAX_DATABASES });
         }
         let id = DatabaseId(self.next_database);
         self.next_database += 1;
         let database = DatabaseSchema { id, name: name.clone(), routing_tag, retention_ns, tables: BTreeMap::new() };
-        self.change().databases.insert(name.clone(), Arc::new(database));
-        Decided::Done
+        self.catalog_mut().databases.insert(name.clone(), Arc::new(database));
+        CommandResult::Done
     }
 
-    pub(super) fn add_columns(&mut self, database: &Arc<str>, tables: &[(Arc<str>, Vec<NewColumn>)], all_or_none: bool) -> Decided {
-        let Some(before) = self.catalog.databases.get(database) else { return Decided::NoDatabase };
-        if missing(before, tables).is_empty() {
-            return Decided::Added { refused: Vec::new() };
+    pub(super) fn add_columns(&mut self, database: &Arc<str>, tables: &[(Arc<str>, Vec<NewColumn>)], all_or_none: bool) -> CommandResult {
+        let Some(current) = self.catalog.databases.get(database) else { return CommandResult::DatabaseNotFound };
+        if missing_columns(current, tables).is_empty() {
+            return CommandResult::ColumnsAdded { rejected: Vec::new() };
         }
-        let (id, routing_tag) = (before.id, before.routing_tag.clone());
-        let mut refused = Vec::new();
+        let (id, routing_tag) = (current.id, current.routing_tag.clone());
+        let mut rejected = Vec::new();
         let (mut next_table, mut schema_bytes) = (self.next_table, self.schema_bytes);
         let schema = self.database_mut(database);
         for (name, columns) in tables {
             let count = schema.tables.len();
             if !schema.tables.contains_key(name) {
-                let checked = check_name("table", name).and_then(|()| match count < MAX_TABLES_PER_DATABASE {
+                let checked = validate_name("table", name).and_then(|()| match count < MAX_TABLES_PER_DATABASE {
                     true => Ok(()),
                     false => Err(SchemaError::TooManyTables { database: database.clone(), limit: MAX_TABLES_PER_DATABASE }),
                 });
                 if let Err(error) = checked {
-                    refused.push(error);
+                    rejected.push(error);
                     continue;
                 }
             }
@@ -74,73 +75,75 @@ impl State {
                     Ok(added) => changed |= added,
                     Err(error) => {
                         conflicts |= matches!(error, SchemaError::Conflict { .. });
-                        refused.push(error);
+                        rejected.push(error);
                     }
                 }
             }
-            // Lines that bring a conflict are refused, and the others' columns asked for again: what only those had never was.
+            // Lines with a conflict are rejected, and the columns of the other lines are requested
+            // again. Columns that occur only in rejected lines are therefore never created.
             if changed && !(conflicts && all_or_none) {
-                // An older program knows of no such limit, and what it was given must stay as it is.
+                // Older versions had no such limit, and their commands must replay with their
+                // original result.
                 if all_or_none && schema_bytes >= MAX_SCHEMA_BYTES {
-                    refused.push(SchemaError::TooManyNames { limit: MAX_SCHEMA_BYTES });
+                    rejected.push(SchemaError::SchemaTooLarge { limit: MAX_SCHEMA_BYTES });
                     continue;
                 }
-                schema_bytes += bytes_of(&table) - existing.map_or(0, |table| bytes_of(table));
+                schema_bytes += table_size(&table) - existing.map_or(0, |table| table_size(table));
                 next_table += u32::from(existing.is_none());
                 schema.tables.insert(name.clone(), Arc::new(table));
             }
         }
         (self.next_table, self.schema_bytes) = (next_table, schema_bytes);
-        self.change().next_table = next_table;
-        Decided::Added { refused }
+        self.catalog_mut().next_table = next_table;
+        CommandResult::ColumnsAdded { rejected }
     }
 
-    pub(super) fn drop_database(&mut self, name: &str, asked: u128) -> Decided {
-        let Some(database) = self.catalog.databases.get(name) else { return Decided::NoDatabase };
+    pub(super) fn drop_database(&mut self, name: &str, request_id: u128) -> CommandResult {
+        let Some(database) = self.catalog.databases.get(name) else { return CommandResult::DatabaseNotFound };
         let tables: Vec<TableId> = database.tables.values().map(|t| t.id).collect();
         let id = database.id;
-        self.schema_bytes -= bytes_of_all(database);
-        self.change().databases.remove(name);
+        self.schema_bytes -= database_size(database);
+        self.catalog_mut().databases.remove(name);
         Arc::make_mut(&mut self.cutoffs).remove(&id);
-        self.note_drop(asked, &tables);
-        Decided::Dropped { tables }
+        self.record_drop(request_id, &tables);
+        CommandResult::Dropped { tables }
     }
 
-    pub(super) fn drop_table(&mut self, database: &str, table: &str, asked: u128) -> Decided {
+    pub(super) fn drop_table(&mut self, database: &str, table: &str, request_id: u128) -> CommandResult {
         match self.catalog.databases.get(database) {
-            None => return Decided::NoDatabase,
-            Some(d) if !d.tables.contains_key(table) => return Decided::NoTable,
+            None => return CommandResult::DatabaseNotFound,
+            Some(d) if !d.tables.contains_key(table) => return CommandResult::TableNotFound,
             Some(_) => {}
         }
-        let dropped = self.database_mut(database).tables.remove(table).expect("it was there");
-        self.schema_bytes -= bytes_of(&dropped);
-        self.note_drop(asked, &[dropped.id]);
-        Decided::Dropped { tables: vec![dropped.id] }
+        let dropped = self.database_mut(database).tables.remove(table).expect("checked above");
+        self.schema_bytes -= table_size(&dropped);
+        self.record_drop(request_id, &[dropped.id]);
+        CommandResult::Dropped { tables: vec![dropped.id] }
     }
 
-    pub(super) fn set_retention(&mut self, database: &str, retention_ns: Option<i64>) -> Decided {
-        let Some(is) = self.catalog.databases.get(database) else { return Decided::NoDatabase };
-        if is.retention_ns != retention_ns {
+    pub(super) fn set_retention(&mut self, database: &str, retention_ns: Option<i64>) -> CommandResult {
+        let Some(existing) = self.catalog.databases.get(database) else { return CommandResult::DatabaseNotFound };
+        if existing.retention_ns != retention_ns {
             self.database_mut(database).retention_ns = retention_ns;
         }
-        Decided::Done
+        CommandResult::Done
     }
 
-    /// What was answered to a drop that was asked for before.
-    pub(super) fn dropped(&self, asked: u128) -> Option<&[TableId]> {
-        // 0: an older program asked, which does not number its drops.
-        self.drops.iter().find(|(before, _)| *before == asked && asked != 0).map(|(_, tables)| &tables[..])
+    /// Returns the result of an earlier drop with the same request id.
+    pub(super) fn previous_drop(&self, request_id: u128) -> Option<&[TableId]> {
+        // Id 0 comes from older versions, which do not assign ids to drops.
+        self.recent_drops.iter().find(|(id, _)| *id == request_id && request_id != 0).map(|(_, tables)| &tables[..])
     }
 
-    fn note_drop(&mut self, asked: u128, tables: &[TableId]) {
-        let drops = Arc::make_mut(&mut self.drops);
-        drops.push_back((asked, tables.to_vec()));
-        if drops.len() > MAX_DROPS {
+    fn record_drop(&mut self, request_id: u128, tables: &[TableId]) {
+        let drops = Arc::make_mut(&mut self.recent_drops);
+        drops.push_back((request_id, tables.to_vec()));
+        if drops.len() > MAX_RECENT_DROPS {
             drops.pop_front();
         }
     }
 
-    pub(super) fn change(&mut self) -> &mut Catalog {
+    pub(super) fn catalog_mut(&mut self) -> &mut Catalog {
         let catalog = Arc::make_mut(&mut self.catalog);
         catalog.version += 1;
         catalog.index = TableIndex::default();
@@ -148,42 +151,42 @@ impl State {
     }
 
     fn database_mut(&mut self, name: &str) -> &mut DatabaseSchema {
-        Arc::make_mut(self.change().databases.get_mut(name).expect("the caller has seen it"))
+        Arc::make_mut(self.catalog_mut().databases.get_mut(name).expect("the caller checked that the database exists"))
     }
 }
 
-/// What a table takes of a state that is saved or sent, about. Its name stands there twice.
-fn bytes_of(table: &TableSchema) -> usize {
+/// Returns the approximate size of a table in an encoded snapshot, where its name appears twice.
+fn table_size(table: &TableSchema) -> usize {
     let columns = table.columns().iter().map(|column| column.name.len() + OVERHEAD_BYTES);
     2 * (table.name.len() + OVERHEAD_BYTES) + columns.sum::<usize>()
 }
 
-pub(super) fn bytes_of_all(database: &DatabaseSchema) -> usize {
-    database.tables.values().map(|table| bytes_of(table)).sum()
+pub(super) fn database_size(database: &DatabaseSchema) -> usize {
+    database.tables.values().map(|table| table_size(table)).sum()
 }
 
-/// Of the columns asked for, those that the database does not have alike yet: what there is to decide.
-pub(crate) fn missing(database: &DatabaseSchema, tables: &[(Arc<str>, Vec<NewColumn>)]) -> Vec<(Arc<str>, Vec<NewColumn>)> {
-    let has = |table: &TableSchema, new: &NewColumn| table.column(&new.name).is_some_and(|column| column.kind.is(new.field));
+/// Returns the requested columns for which the database has no identical definition.
+pub(crate) fn missing_columns(database: &DatabaseSchema, tables: &[(Arc<str>, Vec<NewColumn>)]) -> Vec<(Arc<str>, Vec<NewColumn>)> {
+    let has_column = |table: &TableSchema, new: &NewColumn| table.column(&new.name).is_some_and(|column| column.kind.matches(new.field));
     let mut missing = Vec::new();
     for (name, columns) in tables {
-        let left: Vec<NewColumn> = match database.tables.get(name) {
-            Some(table) => columns.iter().filter(|c| !has(table, c)).cloned().collect(),
+        let absent: Vec<NewColumn> = match database.tables.get(name) {
+            Some(table) => columns.iter().filter(|c| !has_column(table, c)).cloned().collect(),
             None => columns.clone(),
         };
-        if !left.is_empty() {
-            missing.push((name.clone(), left));
+        if !absent.is_empty() {
+            missing.push((name.clone(), absent));
         }
     }
     missing
 }
 
 fn check_routing_tag(name: &str) -> Result<(), SchemaError> {
-    check_name("column", name)?;
+    validate_name("column", name)?;
     match name == TIME_COLUMN {
         true => {
-            let why = "is every table's time and cannot be the routing tag".to_owned();
-            Err(SchemaError::BadName { what: "column".to_owned(), name: name.to_owned(), why })
+            let reason = "is reserved for the timestamp and cannot be the routing tag".to_owned();
+            Err(SchemaError::InvalidName { object_kind: "column".to_owned(), name: name.to_owned(), reason })
         }
         false => Ok(()),
     }

@@ -1,7 +1,12 @@
-//! `sum(DISTINCT x)` of spans of time, and of integers over a frame that moves.
+//! Overflow-checked `sum(DISTINCT x)` for durations, and for integers over a sliding window frame.
 //!
-//! DataFusion adds them in 64 bits and goes on from the other end. Here they are added in 128, and a sum that does not fit into 64 is an
-//! error.
+//! DataFusion 55.2 accumulates these sums in 64 bits and wraps on overflow:
+//!
+//! `SELECT sum(DISTINCT x) OVER (ORDER BY x ROWS 1 PRECEDING) FROM (VALUES (1),
+//! (9223372036854775807)) t(x)`
+//!
+//! Stock DataFusion returns -9223372036854775808 for the second row. This accumulator uses 128 bits
+//! and returns an error if the result does not fit in 64.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -13,25 +18,25 @@ use datafusion::common::utils::SingleRowListArrayBuilder;
 use datafusion::common::{Result, ScalarValue, exec_err};
 use datafusion::logical_expr::Accumulator;
 
-/// The values of one group or frame.
+/// Accumulates the distinct values of one group or window frame.
 #[derive(Debug)]
-pub(super) struct DistinctSum {
-    kind: DataType,
-    /// How often each is there.
-    seen: HashMap<i64, u64>,
+pub(super) struct DistinctSumAccumulator {
+    data_type: DataType,
+    /// Number of occurrences of each value.
+    counts: HashMap<i64, u64>,
     sum: i128,
 }
 
-impl DistinctSum {
-    pub(super) fn new(kind: &DataType) -> DistinctSum {
-        DistinctSum { kind: kind.clone(), seen: HashMap::new(), sum: 0 }
+impl DistinctSumAccumulator {
+    pub(super) fn new(data_type: &DataType) -> DistinctSumAccumulator {
+        DistinctSumAccumulator { data_type: data_type.clone(), counts: HashMap::new(), sum: 0 }
     }
 }
 
-impl Accumulator for DistinctSum {
+impl Accumulator for DistinctSumAccumulator {
     fn update_batch(&mut self, values: &[ArrayRef]) -> Result<()> {
         for value in cast(&values[0], &DataType::Int64)?.as_primitive::<Int64Type>().iter().flatten() {
-            *self.seen.entry(value).or_insert_with(|| {
+            *self.counts.entry(value).or_insert_with(|| {
                 self.sum += i128::from(value);
                 0
             }) += 1;
@@ -41,10 +46,10 @@ impl Accumulator for DistinctSum {
 
     fn retract_batch(&mut self, values: &[ArrayRef]) -> Result<()> {
         for value in cast(&values[0], &DataType::Int64)?.as_primitive::<Int64Type>().iter().flatten() {
-            let Entry::Occupied(mut times) = self.seen.entry(value) else { continue };
-            *times.get_mut() -= 1;
-            if *times.get() == 0 {
-                times.remove();
+            let Entry::Occupied(mut count) = self.counts.entry(value) else { continue };
+            *count.get_mut() -= 1;
+            if *count.get() == 0 {
+                count.remove();
                 self.sum -= i128::from(value);
             }
         }
@@ -55,9 +60,10 @@ impl Accumulator for DistinctSum {
         true
     }
 
-    /// A list of the values, as DataFusion's has.
+    /// Returns the distinct values as a list, which is the state format of DataFusion's
+    /// accumulator.
     fn state(&mut self) -> Result<Vec<ScalarValue>> {
-        let values = cast(&Int64Array::from_iter_values(self.seen.keys().copied()), &self.kind)?;
+        let values = cast(&Int64Array::from_iter_values(self.counts.keys().copied()), &self.data_type)?;
         Ok(vec![SingleRowListArrayBuilder::new(values).build_list_scalar()])
     }
 
@@ -67,12 +73,15 @@ impl Accumulator for DistinctSum {
 
     fn evaluate(&mut self) -> Result<ScalarValue> {
         match i64::try_from(self.sum) {
-            Ok(sum) => ScalarValue::Int64(Some(sum).filter(|_| !self.seen.is_empty())).cast_to(&self.kind),
-            Err(_) => exec_err!("the sum {} of distinct values does not fit into 64 bits: sum smaller ones, in a larger unit", self.sum),
+            Ok(sum) => ScalarValue::Int64(Some(sum).filter(|_| !self.counts.is_empty())).cast_to(&self.data_type),
+            Err(_) => exec_err!(
+                "integer overflow: the sum {} of the distinct values does not fit in 64 bits; sum smaller values, for example in a larger unit",
+                self.sum
+            ),
         }
     }
 
     fn size(&self) -> usize {
-        size_of::<DistinctSum>() + self.seen.capacity() * size_of::<(i64, u64)>()
+        size_of::<DistinctSumAccumulator>() + self.counts.capacity() * size_of::<(i64, u64)>()
     }
 }

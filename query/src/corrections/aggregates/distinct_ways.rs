@@ -1,9 +1,15 @@
-//! Aggregates that DataFusion has in two ways, of which one is wrong with `DISTINCT` (datafusion-functions-aggregate 55.2).
+//! Correct `DISTINCT` handling for `bit_xor`, `array_agg` and `string_agg`.
 //!
-//! | function | what went wrong |
-//! |---|---|
-//! | `bit_xor` | for many groups at once it reads over `DISTINCT` |
-//! | `array_agg`, `string_agg` | to save a sort it asks for the other order and turns the list round; with `DISTINCT` it forgets to |
+//! DataFusion 55.2 has two code paths for each of them, and one path mishandles `DISTINCT`
+//! (datafusion-functions-aggregate):
+//!
+//! - The groups accumulator of `bit_xor` ignores `DISTINCT`.
+//! - To avoid a sort, `array_agg` and `string_agg` may request the reverse order and then reverse
+//!   the list. With `DISTINCT` the list is not reversed.
+//!
+//! `SELECT bit_xor(DISTINCT x), count(x) FROM (VALUES (1, 5), (1, 5)) t(g, x) GROUP BY g`
+//!
+//! Stock DataFusion fails with "column types must match schema types".
 
 use std::sync::Arc;
 
@@ -18,22 +24,22 @@ use datafusion::physical_expr::PhysicalSortExpr;
 
 use super::ordered_lists;
 
-/// Takes the place of DataFusion's functions in a session.
+/// Replaces DataFusion's versions of these aggregates.
 pub(crate) fn register(session: &mut SessionState) {
     for name in ["bit_xor", "array_agg", "string_agg"] {
-        let inner = session.udaf(name).expect("DataFusion has this function");
-        session.register_udaf(corrected(inner)).expect("a session takes functions");
+        let inner = session.udaf(name).expect("built-in function should be registered");
+        session.register_udaf(wrap_udaf(inner)).expect("registering a function cannot fail");
     }
 }
 
-fn corrected(inner: Arc<AggregateUDF>) -> Arc<AggregateUDF> {
-    Arc::new(AggregateUDF::new_from_impl(Corrected(inner)))
+fn wrap_udaf(inner: Arc<AggregateUDF>) -> Arc<AggregateUDF> {
+    Arc::new(AggregateUDF::new_from_impl(DistinctAwareUdaf(inner)))
 }
 
 #[derive(Debug, PartialEq, Eq, Hash)]
-struct Corrected(Arc<AggregateUDF>);
+struct DistinctAwareUdaf(Arc<AggregateUDF>);
 
-impl AggregateUDFImpl for Corrected {
+impl AggregateUDFImpl for DistinctAwareUdaf {
     fn name(&self) -> &str {
         self.0.name()
     }
@@ -42,8 +48,8 @@ impl AggregateUDFImpl for Corrected {
         self.0.signature()
     }
 
-    fn return_type(&self, given: &[DataType]) -> Result<DataType> {
-        self.0.inner().return_type(given)
+    fn return_type(&self, arg_types: &[DataType]) -> Result<DataType> {
+        self.0.inner().return_type(arg_types)
     }
 
     fn state_fields(&self, args: StateFieldsArgs<'_>) -> Result<Vec<FieldRef>> {
@@ -59,9 +65,9 @@ impl AggregateUDFImpl for Corrected {
         if !(args.is_distinct && args.is_reversed) {
             return self.0.inner().accumulator(args);
         }
-        // It sorts what it has at the end, in whatever order that came.
-        let as_asked: Vec<PhysicalSortExpr> = args.order_bys.iter().map(PhysicalSortExpr::reverse).collect();
-        self.0.inner().accumulator(AccumulatorArgs { order_bys: &as_asked, is_reversed: false, ..args })
+        // The distinct accumulator sorts its values at the end, so the input order does not matter.
+        let requested_order: Vec<PhysicalSortExpr> = args.order_bys.iter().map(PhysicalSortExpr::reverse).collect();
+        self.0.inner().accumulator(AccumulatorArgs { order_bys: &requested_order, is_reversed: false, ..args })
     }
 
     fn groups_accumulator_supported(&self, args: AccumulatorArgs<'_>) -> bool {
@@ -78,12 +84,12 @@ impl AggregateUDFImpl for Corrected {
 
     fn with_beneficial_ordering(self: Arc<Self>, is_ordered: bool) -> Result<Option<Arc<dyn AggregateUDFImpl>>> {
         let inner = self.0.as_ref().clone().with_beneficial_ordering(is_ordered)?;
-        Ok(inner.map(|inner| Arc::new(Corrected(Arc::new(inner))) as _))
+        Ok(inner.map(|inner| Arc::new(DistinctAwareUdaf(Arc::new(inner))) as _))
     }
 
     fn reverse_expr(&self) -> ReversedUDAF {
         match self.0.inner().reverse_expr() {
-            ReversedUDAF::Reversed(inner) => ReversedUDAF::Reversed(corrected(inner)),
+            ReversedUDAF::Reversed(inner) => ReversedUDAF::Reversed(wrap_udaf(inner)),
             other => other,
         }
     }

@@ -1,7 +1,12 @@
-//! `percentile_cont` with all digits.
+//! `percentile_cont` at full precision.
 //!
-//! DataFusion cuts the weight of the two values that a percentile lies between to six digits (datafusion-functions-aggregate 55.2,
-//! `calculate_percentile`): the 90th of 1 to 10 is 9.099999. What one node sends to another is a list of each group's values.
+//! DataFusion 55.2 truncates the interpolation weight to six digits
+//! (datafusion-functions-aggregate, `calculate_percentile`):
+//!
+//! `SELECT percentile_cont(0.9) WITHIN GROUP (ORDER BY value) FROM generate_series(1, 10)`
+//!
+//! Stock DataFusion returns 9.099999 instead of 9.1. The intermediate state is one list of values
+//! per group.
 
 use std::sync::Arc;
 
@@ -16,32 +21,32 @@ use datafusion::logical_expr::function::{AccumulatorArgs, AggregateFunctionSimpl
 use datafusion::logical_expr::utils::format_state_name;
 use datafusion::logical_expr::{Accumulator, AggregateUDF, AggregateUDFImpl, Documentation, EmitTo, GroupsAccumulator, Signature};
 
-use crate::corrections::counts;
+use crate::corrections::passes_filter;
 
-/// Puts it in the place of DataFusion's.
+/// Replaces DataFusion's `percentile_cont`.
 pub(crate) fn register(session: &mut SessionState) {
-    let inner = session.udaf("percentile_cont").expect("DataFusion has this function");
-    session.register_udaf(Arc::new(AggregateUDF::new_from_impl(Percentile(inner)))).expect("a session takes functions");
+    let inner = session.udaf("percentile_cont").expect("built-in function should be registered");
+    session.register_udaf(Arc::new(AggregateUDF::new_from_impl(PercentileUdaf(inner)))).expect("registering a function cannot fail");
 }
 
 #[derive(Debug, PartialEq, Eq, Hash)]
-struct Percentile(Arc<AggregateUDF>);
+struct PercentileUdaf(Arc<AggregateUDF>);
 
-impl Percentile {
-    fn of(&self, args: AccumulatorArgs<'_>, groups: usize) -> Result<Groups> {
-        let asked = args.exprs[1].clone();
-        let (kind, is_distinct) = (args.return_field.data_type().clone(), args.is_distinct);
-        let is_descending = args.order_bys.first().is_some_and(|by| by.options.descending);
-        // It refuses what is no constant between 0 and 1.
+impl PercentileUdaf {
+    fn new_accumulator(&self, args: AccumulatorArgs<'_>, num_groups: usize) -> Result<PercentileAccumulator> {
+        let requested = args.exprs[1].clone();
+        let (data_type, is_distinct) = (args.return_field.data_type().clone(), args.is_distinct);
+        let is_descending = args.order_bys.first().is_some_and(|key| key.options.descending);
+        // Let DataFusion validate that the percentile is a constant between 0 and 1.
         self.0.accumulator(args)?;
-        let asked = asked.evaluate(&RecordBatch::new_empty(Arc::new(Schema::empty())))?.into_array(1)?;
-        let asked = cast(&asked, &DataType::Float64)?.as_primitive::<Float64Type>().value(0);
-        let share = if is_descending { 1.0 - asked } else { asked };
-        Ok(Groups { share, is_distinct, kind, values: vec![Vec::new(); groups], bytes: 0, moves: false })
+        let requested = requested.evaluate(&RecordBatch::new_empty(Arc::new(Schema::empty())))?.into_array(1)?;
+        let requested = cast(&requested, &DataType::Float64)?.as_primitive::<Float64Type>().value(0);
+        let quantile = if is_descending { 1.0 - requested } else { requested };
+        Ok(PercentileAccumulator { quantile, is_distinct, data_type, values: vec![Vec::new(); num_groups], bytes: 0, is_sliding: false })
     }
 }
 
-impl AggregateUDFImpl for Percentile {
+impl AggregateUDFImpl for PercentileUdaf {
     fn name(&self) -> &str {
         self.0.name()
     }
@@ -54,20 +59,20 @@ impl AggregateUDFImpl for Percentile {
         self.0.signature()
     }
 
-    fn return_type(&self, given: &[DataType]) -> Result<DataType> {
-        self.0.inner().return_type(given)
+    fn return_type(&self, arg_types: &[DataType]) -> Result<DataType> {
+        self.0.inner().return_type(arg_types)
     }
 
     fn state_fields(&self, args: StateFieldsArgs<'_>) -> Result<Vec<FieldRef>> {
-        Ok(vec![Arc::new(Field::new_list(format_state_name(args.name, "values"), item(), true))])
+        Ok(vec![Arc::new(Field::new_list(format_state_name(args.name, "values"), item_field(), true))])
     }
 
     fn accumulator(&self, args: AccumulatorArgs<'_>) -> Result<Box<dyn Accumulator>> {
-        Ok(Box::new(self.of(args, 1)?))
+        Ok(Box::new(self.new_accumulator(args, 1)?))
     }
 
     fn create_sliding_accumulator(&self, args: AccumulatorArgs<'_>) -> Result<Box<dyn Accumulator>> {
-        Ok(Box::new(Groups { moves: true, ..self.of(args, 1)? }))
+        Ok(Box::new(PercentileAccumulator { is_sliding: true, ..self.new_accumulator(args, 1)? }))
     }
 
     fn groups_accumulator_supported(&self, _args: AccumulatorArgs<'_>) -> bool {
@@ -75,7 +80,7 @@ impl AggregateUDFImpl for Percentile {
     }
 
     fn create_groups_accumulator(&self, args: AccumulatorArgs<'_>) -> Result<Box<dyn GroupsAccumulator>> {
-        Ok(Box::new(self.of(args, 0)?))
+        Ok(Box::new(self.new_accumulator(args, 0)?))
     }
 
     fn simplify(&self) -> Option<AggregateFunctionSimplification> {
@@ -91,59 +96,61 @@ impl AggregateUDFImpl for Percentile {
     }
 }
 
-fn item() -> FieldRef {
+fn item_field() -> FieldRef {
     Arc::new(Field::new_list_field(DataType::Float64, true))
 }
 
-/// The values of each group.
+/// Accumulates all values of each group.
 #[derive(Debug)]
-struct Groups {
-    /// Of the values, from 0 to 1, that lie below the one that is asked for.
-    share: f64,
+struct PercentileAccumulator {
+    /// Requested percentile in ascending order, from 0 to 1.
+    quantile: f64,
     is_distinct: bool,
-    /// Of the result.
-    kind: DataType,
+    /// Result type.
+    data_type: DataType,
     values: Vec<Vec<f64>>,
-    /// That all of them have room for.
+    /// Total capacity of `values`, in bytes.
     bytes: usize,
-    /// Whether the one group is a frame that moves: its values stay in the order in which they came, and leave.
-    moves: bool,
+    /// Whether the single group is a sliding window frame, whose values must stay in arrival order
+    /// to be retracted.
+    is_sliding: bool,
 }
 
-impl Groups {
+impl PercentileAccumulator {
     fn add(&mut self, group: usize, values: impl IntoIterator<Item = f64>) {
-        let all = &mut self.values[group];
-        let before = all.capacity();
-        all.extend(values);
-        // Whenever it has grown: so it has room for twice the distinct values, no more and no less.
-        if self.is_distinct && !self.moves && all.capacity() > before {
-            keep_each_once(all);
-            all.shrink_to(2 * all.len());
-            all.reserve_exact(all.len());
+        let group_values = &mut self.values[group];
+        let old_capacity = group_values.capacity();
+        group_values.extend(values);
+        // Deduplicate whenever the vector grows, leaving capacity for exactly twice the distinct
+        // values.
+        if self.is_distinct && !self.is_sliding && group_values.capacity() > old_capacity {
+            sort_and_dedup(group_values);
+            group_values.shrink_to(2 * group_values.len());
+            group_values.reserve_exact(group_values.len());
         }
-        self.bytes = self.bytes + all.capacity() * size_of::<f64>() - before * size_of::<f64>();
+        self.bytes = self.bytes + group_values.capacity() * size_of::<f64>() - old_capacity * size_of::<f64>();
     }
 
-    fn take(&mut self, groups: EmitTo) -> Vec<Vec<f64>> {
-        let taken = groups.take_needed(&mut self.values);
-        self.bytes -= taken.iter().map(Vec::capacity).sum::<usize>() * size_of::<f64>();
-        taken
+    fn take_groups(&mut self, emit_to: EmitTo) -> Vec<Vec<f64>> {
+        let emitted = emit_to.take_needed(&mut self.values);
+        self.bytes -= emitted.iter().map(Vec::capacity).sum::<usize>() * size_of::<f64>();
+        emitted
     }
 }
 
-fn keep_each_once(values: &mut Vec<f64>) {
+fn sort_and_dedup(values: &mut Vec<f64>) {
     values.sort_unstable_by(f64::total_cmp);
     values.dedup_by(|a, b| a == b || a.total_cmp(b).is_eq());
 }
 
-/// What lies on the straight line between the two nearest values. Leaves them in another order.
-fn percentile(values: &mut Vec<f64>, share: f64, is_distinct: bool) -> Option<f64> {
+/// Interpolates linearly between the two nearest values. Reorders `values`.
+fn percentile(values: &mut Vec<f64>, quantile: f64, is_distinct: bool) -> Option<f64> {
     if is_distinct {
-        keep_each_once(values);
+        sort_and_dedup(values);
     }
-    let place = share * values.len().checked_sub(1)? as f64;
-    let (_, &mut lower, above) = values.select_nth_unstable_by(place as usize, f64::total_cmp);
-    let weight = place.fract();
+    let rank = quantile * values.len().checked_sub(1)? as f64;
+    let (_, &mut lower, above) = values.select_nth_unstable_by(rank as usize, f64::total_cmp);
+    let weight = rank.fract();
     Some(match above.iter().copied().min_by(f64::total_cmp).filter(|upper| weight > 0.0 && *upper != lower) {
         None => lower,
         Some(upper) if (upper - lower).is_finite() => lower + (upper - lower) * weight,
@@ -151,49 +158,57 @@ fn percentile(values: &mut Vec<f64>, share: f64, is_distinct: bool) -> Option<f6
     })
 }
 
-fn lists(values: impl Iterator<Item = f64>, lengths: impl Iterator<Item = usize>) -> Result<Vec<ArrayRef>> {
+fn build_lists(values: impl Iterator<Item = f64>, lengths: impl Iterator<Item = usize>) -> Result<Vec<ArrayRef>> {
     let values = Float64Array::from_iter_values(values);
     i32::try_from(values.len())
-        .map_err(|_| exec_datafusion_err!("percentile_cont has too many values: approx_percentile_cont keeps few"))?;
-    Ok(vec![Arc::new(ListArray::try_new(item(), OffsetBuffer::from_lengths(lengths), Arc::new(values), None)?)])
+        .map_err(|_| exec_datafusion_err!("too many values for percentile_cont; use approx_percentile_cont, which needs little memory"))?;
+    Ok(vec![Arc::new(ListArray::try_new(item_field(), OffsetBuffer::from_lengths(lengths), Arc::new(values), None)?)])
 }
 
-/// The value of each row; `None` where it is NULL, or the row does not count.
-fn counted<'a>(floats: &'a ArrayRef, filter: Option<&'a BooleanArray>) -> impl Iterator<Item = Option<f64>> {
-    floats.as_primitive::<Float64Type>().iter().enumerate().map(move |(row, value)| value.filter(|_| counts(filter, row)))
+/// Yields the value of each row, or `None` if it is NULL or the row is filtered out.
+fn filtered_values<'a>(floats: &'a ArrayRef, filter: Option<&'a BooleanArray>) -> impl Iterator<Item = Option<f64>> {
+    floats.as_primitive::<Float64Type>().iter().enumerate().map(move |(row, value)| value.filter(|_| passes_filter(filter, row)))
 }
 
-impl GroupsAccumulator for Groups {
-    fn update_batch(&mut self, values: &[ArrayRef], group_of: &[usize], filter: Option<&BooleanArray>, groups: usize) -> Result<()> {
-        self.values.resize_with(groups, Vec::new);
-        counted(&cast(&values[0], &DataType::Float64)?, filter).zip(group_of).for_each(|(value, group)| self.add(*group, value));
+impl GroupsAccumulator for PercentileAccumulator {
+    fn update_batch(
+        &mut self,
+        values: &[ArrayRef],
+        group_indices: &[usize],
+        filter: Option<&BooleanArray>,
+        num_groups: usize,
+    ) -> Result<()> {
+        self.values.resize_with(num_groups, Vec::new);
+        filtered_values(&cast(&values[0], &DataType::Float64)?, filter)
+            .zip(group_indices)
+            .for_each(|(value, group)| self.add(*group, value));
         Ok(())
     }
 
-    fn merge_batch(&mut self, states: &[ArrayRef], group_of: &[usize], groups: usize) -> Result<()> {
-        self.values.resize_with(groups, Vec::new);
+    fn merge_batch(&mut self, states: &[ArrayRef], group_indices: &[usize], num_groups: usize) -> Result<()> {
+        self.values.resize_with(num_groups, Vec::new);
         let lists = states[0].as_list::<i32>();
         let values = lists.values().as_primitive::<Float64Type>().values();
-        for (ends, group) in lists.offsets().windows(2).zip(group_of) {
-            self.add(*group, values[ends[0] as usize..ends[1] as usize].iter().copied());
+        for (offsets, group) in lists.offsets().windows(2).zip(group_indices) {
+            self.add(*group, values[offsets[0] as usize..offsets[1] as usize].iter().copied());
         }
         Ok(())
     }
 
-    fn evaluate(&mut self, groups: EmitTo) -> Result<ArrayRef> {
-        let each = self.take(groups).into_iter().map(|mut values| percentile(&mut values, self.share, self.is_distinct));
-        Ok(cast(&each.collect::<Float64Array>(), &self.kind)?)
+    fn evaluate(&mut self, emit_to: EmitTo) -> Result<ArrayRef> {
+        let results = self.take_groups(emit_to).into_iter().map(|mut values| percentile(&mut values, self.quantile, self.is_distinct));
+        Ok(cast(&results.collect::<Float64Array>(), &self.data_type)?)
     }
 
-    fn state(&mut self, groups: EmitTo) -> Result<Vec<ArrayRef>> {
-        let taken = self.take(groups);
-        let lengths: Vec<usize> = taken.iter().map(Vec::len).collect();
-        lists(taken.into_iter().flatten(), lengths.into_iter())
+    fn state(&mut self, emit_to: EmitTo) -> Result<Vec<ArrayRef>> {
+        let emitted = self.take_groups(emit_to);
+        let lengths: Vec<usize> = emitted.iter().map(Vec::len).collect();
+        build_lists(emitted.into_iter().flatten(), lengths.into_iter())
     }
 
     fn convert_to_state(&self, values: &[ArrayRef], filter: Option<&BooleanArray>) -> Result<Vec<ArrayRef>> {
         let floats = cast(&values[0], &DataType::Float64)?;
-        lists(counted(&floats, filter).flatten(), counted(&floats, filter).map(|value| usize::from(value.is_some())))
+        build_lists(filtered_values(&floats, filter).flatten(), filtered_values(&floats, filter).map(|value| usize::from(value.is_some())))
     }
 
     fn size(&self) -> usize {
@@ -201,10 +216,10 @@ impl GroupsAccumulator for Groups {
     }
 }
 
-/// Of a single group.
-impl Accumulator for Groups {
+/// Treats all input as a single group.
+impl Accumulator for PercentileAccumulator {
     fn update_batch(&mut self, values: &[ArrayRef]) -> Result<()> {
-        self.add(0, counted(&cast(&values[0], &DataType::Float64)?, None).flatten());
+        self.add(0, filtered_values(&cast(&values[0], &DataType::Float64)?, None).flatten());
         Ok(())
     }
 
@@ -218,12 +233,12 @@ impl Accumulator for Groups {
     }
 
     fn supports_retract_batch(&self) -> bool {
-        self.moves
+        self.is_sliding
     }
 
     fn evaluate(&mut self) -> Result<ScalarValue> {
-        let values = if self.moves { &mut self.values[0].clone() } else { &mut self.values[0] };
-        ScalarValue::Float64(percentile(values, self.share, self.is_distinct)).cast_to(&self.kind)
+        let values = if self.is_sliding { &mut self.values[0].clone() } else { &mut self.values[0] };
+        ScalarValue::Float64(percentile(values, self.quantile, self.is_distinct)).cast_to(&self.data_type)
     }
 
     fn state(&mut self) -> Result<Vec<ScalarValue>> {
@@ -233,7 +248,7 @@ impl Accumulator for Groups {
     }
 
     fn size(&self) -> usize {
-        size_of::<Groups>() + GroupsAccumulator::size(self)
+        size_of::<PercentileAccumulator>() + GroupsAccumulator::size(self)
     }
 }
 
@@ -242,11 +257,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_that_come_again_take_no_room() {
-        let mut groups =
-            Groups { share: 0.5, is_distinct: true, kind: DataType::Float64, values: vec![Vec::new()], bytes: 0, moves: false };
-        (0..100_000).for_each(|n| groups.add(0, [f64::from(n % 10)]));
-        assert!(groups.bytes <= 20 * size_of::<f64>(), "{}", groups.bytes);
-        assert_eq!(Accumulator::evaluate(&mut groups).unwrap(), ScalarValue::from(4.5));
+    fn duplicate_values_use_no_extra_memory() {
+        let mut accumulator = PercentileAccumulator {
+            quantile: 0.5,
+            is_distinct: true,
+            data_type: DataType::Float64,
+            values: vec![Vec::new()],
+            bytes: 0,
+            is_sliding: false,
+        };
+        (0..100_000).for_each(|n| accumulator.add(0, [f64::from(n % 10)]));
+        assert!(accumulator.bytes <= 20 * size_of::<f64>(), "{}", accumulator.bytes);
+        assert_eq!(Accumulator::evaluate(&mut accumulator).unwrap(), ScalarValue::from(4.5));
     }
 }

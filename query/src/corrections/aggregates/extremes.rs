@@ -1,8 +1,13 @@
-//! `max(errors / requests)` and `min(km / hours)` of each group, where some divide by 0.
+//! Grouped `min` and `max` of floats with NaN or infinity, as in `max(errors / requests)`.
 //!
-//! DataFusion has NaN take the place of what came before it, and whatever comes next that of NaN, and begins with the largest number,
-//! which is less than infinity (datafusion-functions-aggregate 55.2, `primitive_max_accumulator`). So the answer hung on the last row.
-//! Here floats are compared as integers that have their order: NaN is above all, as it is in ORDER BY and without groups.
+//! In DataFusion 55.2 NaN replaces the current extreme and the next value replaces NaN, so the
+//! result depends on row order. The initial value is also the largest finite number rather than
+//! infinity (datafusion-functions-aggregate, `primitive_max_accumulator`):
+//!
+//! `SELECT max(x) FROM (VALUES (1, 5.0), (1, 'NaN'::DOUBLE), (1, 1.0)) t(g, x) GROUP BY g`
+//!
+//! Stock DataFusion returns 1. Here floats are mapped to integers with the same total order, so NaN
+//! is the greatest value, as in `ORDER BY` and in ungrouped aggregates.
 
 use std::sync::Arc;
 
@@ -19,28 +24,28 @@ use datafusion::logical_expr::{
     StatisticsArgs,
 };
 
-use super::struct_extremes::{OfAll, OfGroups, Order};
-use super::whole_sums::args_for;
+use super::struct_extremes::{StructMinMaxAccumulator, StructMinMaxGroupsAccumulator, StructOrdering};
+use super::whole_sums::with_return_type;
 
-/// Puts them in the place of DataFusion's.
+/// Replaces DataFusion's `min` and `max`.
 pub(crate) fn register(session: &mut SessionState) {
     for name in ["max", "min"] {
-        let inner = session.udaf(name).expect("DataFusion has this function");
-        session.register_udaf(Arc::new(AggregateUDF::new_from_impl(Extreme(inner)))).expect("a session takes functions");
+        let inner = session.udaf(name).expect("built-in function should be registered");
+        session.register_udaf(Arc::new(AggregateUDF::new_from_impl(MinMaxUdaf(inner)))).expect("registering a function cannot fail");
     }
 }
 
 #[derive(Debug, PartialEq, Eq, Hash)]
-struct Extreme(Arc<AggregateUDF>);
+struct MinMaxUdaf(Arc<AggregateUDF>);
 
-impl Extreme {
-    /// That of its values, where these are structs.
-    fn order(&self, args: &AccumulatorArgs<'_>) -> Option<Order> {
-        Order::of(args.return_field.data_type(), self.is_descending() == Some(true))
+impl MinMaxUdaf {
+    /// Returns the ordering of the values if they are structs.
+    fn struct_ordering(&self, args: &AccumulatorArgs<'_>) -> Option<StructOrdering> {
+        StructOrdering::try_new(args.return_field.data_type(), self.is_descending() == Some(true))
     }
 }
 
-impl AggregateUDFImpl for Extreme {
+impl AggregateUDFImpl for MinMaxUdaf {
     fn name(&self) -> &str {
         self.0.name()
     }
@@ -49,20 +54,24 @@ impl AggregateUDFImpl for Extreme {
         self.0.signature()
     }
 
-    fn return_type(&self, given: &[DataType]) -> Result<DataType> {
-        self.0.inner().return_type(given)
+    fn return_type(&self, arg_types: &[DataType]) -> Result<DataType> {
+        self.0.inner().return_type(arg_types)
     }
 
-    fn coerce_types(&self, given: &[DataType]) -> Result<Vec<DataType>> {
-        self.0.inner().coerce_types(given)
+    fn coerce_types(&self, arg_types: &[DataType]) -> Result<Vec<DataType>> {
+        self.0.inner().coerce_types(arg_types)
     }
 
     fn accumulator(&self, args: AccumulatorArgs<'_>) -> Result<Box<dyn Accumulator>> {
-        self.order(&args).map_or_else(|| self.0.inner().accumulator(args), |order| Ok(Box::new(OfAll::new(order, false))))
+        self.struct_ordering(&args)
+            .map_or_else(|| self.0.inner().accumulator(args), |order| Ok(Box::new(StructMinMaxAccumulator::new(order, false))))
     }
 
     fn create_sliding_accumulator(&self, args: AccumulatorArgs<'_>) -> Result<Box<dyn Accumulator>> {
-        self.order(&args).map_or_else(|| self.0.inner().create_sliding_accumulator(args), |order| Ok(Box::new(OfAll::new(order, true))))
+        self.struct_ordering(&args).map_or_else(
+            || self.0.inner().create_sliding_accumulator(args),
+            |order| Ok(Box::new(StructMinMaxAccumulator::new(order, true))),
+        )
     }
 
     fn groups_accumulator_supported(&self, args: AccumulatorArgs<'_>) -> bool {
@@ -70,15 +79,15 @@ impl AggregateUDFImpl for Extreme {
     }
 
     fn create_groups_accumulator(&self, args: AccumulatorArgs<'_>) -> Result<Box<dyn GroupsAccumulator>> {
-        if let Some(order) = self.order(&args) {
-            return Ok(Box::new(OfGroups::new(order)));
+        if let Some(order) = self.struct_ordering(&args) {
+            return Ok(Box::new(StructMinMaxGroupsAccumulator::new(order)));
         }
-        let kind = args.return_field.data_type().clone();
-        if !kind.is_floating() {
+        let data_type = args.return_field.data_type().clone();
+        if !data_type.is_floating() {
             return self.0.inner().create_groups_accumulator(args);
         }
-        let inner = self.0.inner().create_groups_accumulator(args_for(&args, &DataType::Int64))?;
-        Ok(Box::new(Ordered { inner, kind }))
+        let inner = self.0.inner().create_groups_accumulator(with_return_type(&args, &DataType::Int64))?;
+        Ok(Box::new(FloatMinMaxAccumulator { inner, data_type }))
     }
 
     fn state_fields(&self, args: StateFieldsArgs<'_>) -> Result<Vec<FieldRef>> {
@@ -101,8 +110,8 @@ impl AggregateUDFImpl for Extreme {
         self.0.inner().value_from_stats(statistics)
     }
 
-    fn set_monotonicity(&self, kind: &DataType) -> SetMonotonicity {
-        self.0.inner().set_monotonicity(kind)
+    fn set_monotonicity(&self, data_type: &DataType) -> SetMonotonicity {
+        self.0.inner().set_monotonicity(data_type)
     }
 
     fn documentation(&self) -> Option<&Documentation> {
@@ -110,31 +119,41 @@ impl AggregateUDFImpl for Extreme {
     }
 }
 
-/// The greatest or the least of integers, for floats of this type.
-struct Ordered {
+/// Computes `min` or `max` of floats with an integer accumulator.
+struct FloatMinMaxAccumulator {
     inner: Box<dyn GroupsAccumulator>,
-    kind: DataType,
+    data_type: DataType,
 }
 
-impl GroupsAccumulator for Ordered {
-    fn update_batch(&mut self, values: &[ArrayRef], group_of: &[usize], filter: Option<&BooleanArray>, groups: usize) -> Result<()> {
-        self.inner.update_batch(&[integers(&values[0])?], group_of, filter, groups)
+impl GroupsAccumulator for FloatMinMaxAccumulator {
+    fn update_batch(
+        &mut self,
+        values: &[ArrayRef],
+        group_indices: &[usize],
+        filter: Option<&BooleanArray>,
+        num_groups: usize,
+    ) -> Result<()> {
+        self.inner.update_batch(&[to_ordered_integers(&values[0])?], group_indices, filter, num_groups)
     }
 
-    fn merge_batch(&mut self, states: &[ArrayRef], group_of: &[usize], groups: usize) -> Result<()> {
-        self.inner.merge_batch(&[integers(&states[0])?], group_of, groups)
+    fn merge_batch(&mut self, states: &[ArrayRef], group_indices: &[usize], num_groups: usize) -> Result<()> {
+        self.inner.merge_batch(&[to_ordered_integers(&states[0])?], group_indices, num_groups)
     }
 
-    fn evaluate(&mut self, groups: EmitTo) -> Result<ArrayRef> {
-        floats(&self.inner.evaluate(groups)?, &self.kind)
+    fn evaluate(&mut self, emit_to: EmitTo) -> Result<ArrayRef> {
+        from_ordered_integers(&self.inner.evaluate(emit_to)?, &self.data_type)
     }
 
-    fn state(&mut self, groups: EmitTo) -> Result<Vec<ArrayRef>> {
-        self.inner.state(groups)?.iter().map(|column| floats(column, &self.kind)).collect()
+    fn state(&mut self, emit_to: EmitTo) -> Result<Vec<ArrayRef>> {
+        self.inner.state(emit_to)?.iter().map(|column| from_ordered_integers(column, &self.data_type)).collect()
     }
 
     fn convert_to_state(&self, values: &[ArrayRef], filter: Option<&BooleanArray>) -> Result<Vec<ArrayRef>> {
-        self.inner.convert_to_state(&[integers(&values[0])?], filter)?.iter().map(|column| floats(column, &self.kind)).collect()
+        self.inner
+            .convert_to_state(&[to_ordered_integers(&values[0])?], filter)?
+            .iter()
+            .map(|column| from_ordered_integers(column, &self.data_type))
+            .collect()
     }
 
     fn size(&self) -> usize {
@@ -142,19 +161,21 @@ impl GroupsAccumulator for Ordered {
     }
 }
 
-fn integers(floats: &ArrayRef) -> Result<ArrayRef> {
+fn to_ordered_integers(floats: &ArrayRef) -> Result<ArrayRef> {
     let floats = cast(floats, &DataType::Float64)?;
-    let integers: PrimitiveArray<Int64Type> = floats.as_primitive::<Float64Type>().unary(|float| turned(float.to_bits() as i64));
+    let integers: PrimitiveArray<Int64Type> = floats.as_primitive::<Float64Type>().unary(|float| total_order_bits(float.to_bits() as i64));
     Ok(Arc::new(integers))
 }
 
-fn floats(integers: &ArrayRef, kind: &DataType) -> Result<ArrayRef> {
-    let floats: PrimitiveArray<Float64Type> = integers.as_primitive::<Int64Type>().unary(|integer| f64::from_bits(turned(integer) as u64));
-    Ok(cast(&floats, kind)?)
+fn from_ordered_integers(integers: &ArrayRef, data_type: &DataType) -> Result<ArrayRef> {
+    let floats: PrimitiveArray<Float64Type> =
+        integers.as_primitive::<Int64Type>().unary(|integer| f64::from_bits(total_order_bits(integer) as u64));
+    Ok(cast(&floats, data_type)?)
 }
 
-/// The bits of a float as an integer that has its place in their order, and back: those of negative ones rise where these fall.
-fn turned(bits: i64) -> i64 {
+/// Converts between the bits of a float and an integer with the same total order, by inverting the
+/// magnitude of negative values. The function is its own inverse.
+fn total_order_bits(bits: i64) -> i64 {
     bits ^ ((bits >> 63) as u64 >> 1) as i64
 }
 
@@ -163,10 +184,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn integers_have_the_order_of_floats() {
-        let rising = [f64::NEG_INFINITY, f64::MIN, -1.5, -0.0, 0.0, f64::MIN_POSITIVE, 2.0, f64::MAX, f64::INFINITY, f64::NAN];
-        let integers = rising.map(|float| turned(float.to_bits() as i64));
+    fn integer_mapping_preserves_float_order() {
+        let ascending = [f64::NEG_INFINITY, f64::MIN, -1.5, -0.0, 0.0, f64::MIN_POSITIVE, 2.0, f64::MAX, f64::INFINITY, f64::NAN];
+        let integers = ascending.map(|float| total_order_bits(float.to_bits() as i64));
         assert!(integers.is_sorted());
-        assert_eq!(integers.map(|integer| turned(integer) as u64), rising.map(f64::to_bits));
+        assert_eq!(integers.map(|integer| total_order_bits(integer) as u64), ascending.map(f64::to_bits));
     }
 }

@@ -1,13 +1,17 @@
-//! Aggregates that are wrong, lose digits, or count their memory wrongly.
+//! Workarounds for DataFusion 55.2 aggregates that return wrong results, lose precision or
+//! misreport their memory. For example:
 //!
-//! | file | what is corrected |
+//! `SELECT sum(x) FROM (VALUES (9223372036854775807), (1)) t(x)`
+//!
+//! Stock DataFusion returns -9223372036854775808.
+//!
+//! | Module | Problem |
 //! |---|---|
-//! | `whole_sums`, `span_sums`, `distinct_sums` | `sum` of integers, `sum` and `avg` of spans, which never wrap |
-//! | `extremes`, `struct_extremes` | the least and the greatest of floats, and of structs with a field that is NULL |
-//! | `moments`, `exact_percentiles` | digits of variances, correlations, trends and `percentile_cont` |
-//! | `distinct_ways` | `bit_xor`, `array_agg` and `string_agg` with `DISTINCT` |
-//! | `distinct_texts`, `kept_texts` | memory that it takes for the texts of many groups and does not count |
-//! | `ordered_lists` | memory that it counts again for each list or struct in an ordered `array_agg` |
+//! | `checked_sum`, `duration_sum`, `distinct_sums` | Sums of integers and durations wrap on overflow |
+//! | `min_max`, `struct_min_max` | `min` and `max` of NaN, and of structs with NULL fields |
+//! | `variance`, `exact_percentiles` | Precision of variance, correlation, regression, percentiles |
+//! | `distinct_accumulators` | `bit_xor`, `array_agg` and `string_agg` with `DISTINCT` |
+//! | `count_distinct`, `string_accumulators` | Unreported memory for strings in many groups |
 
 mod distinct_sums;
 pub(super) mod distinct_texts;

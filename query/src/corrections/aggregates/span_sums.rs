@@ -1,7 +1,12 @@
-//! `sum` and `avg` of spans of time, such as `avg(now() - time)`.
+//! Overflow-checked `sum` and `avg` of durations, as in `avg(now() - time)`.
 //!
-//! DataFusion adds them in 64 bits and goes on from the other end: 292 years are 15,000 rows that are a week old. Here they are added
-//! in 128 bits. A mean always fits into 64 again; a sum that does not is an error.
+//! DataFusion 55.2 accumulates durations in 64 bits and wraps on overflow. The limit of 292 years
+//! is reached by about 15,000 week-old rows:
+//!
+//! `SELECT avg(to_timestamp(604800) - to_timestamp(value % 2)) FROM generate_series(1, 20000)`
+//!
+//! Stock DataFusion returns a negative duration instead of about 7 days. This accumulator uses 128
+//! bits. A mean always fits in 64 bits again; a sum that does not is an error.
 
 use datafusion::arrow::array::{ArrayRef, AsArray};
 use datafusion::arrow::compute::cast;
@@ -9,41 +14,41 @@ use datafusion::arrow::datatypes::{DECIMAL128_MAX_PRECISION, DataType, Decimal12
 use datafusion::common::{Result, ScalarValue, exec_err};
 use datafusion::logical_expr::Accumulator;
 
-/// The spans of one group or frame.
+/// Accumulates the durations of one group or window frame.
 #[derive(Debug)]
-pub(super) struct SpanSum {
-    kind: DataType,
+pub(super) struct DurationSumAccumulator {
+    data_type: DataType,
     is_mean: bool,
     count: i64,
     sum: i128,
 }
 
-impl SpanSum {
-    /// Whether a sum or mean of this type is made here.
-    pub(super) fn suits(kind: &DataType, is_distinct: bool) -> bool {
-        matches!(kind, DataType::Duration(_)) && !is_distinct
+impl DurationSumAccumulator {
+    /// Returns whether this accumulator handles a sum or mean of the given type.
+    pub(super) fn supports(data_type: &DataType, is_distinct: bool) -> bool {
+        matches!(data_type, DataType::Duration(_)) && !is_distinct
     }
 
-    pub(super) fn new(kind: &DataType, is_mean: bool) -> SpanSum {
-        SpanSum { kind: kind.clone(), is_mean, count: 0, sum: 0 }
+    pub(super) fn new(data_type: &DataType, is_mean: bool) -> DurationSumAccumulator {
+        DurationSumAccumulator { data_type: data_type.clone(), is_mean, count: 0, sum: 0 }
     }
 
-    /// The columns in which parts of the sum called `name` travel.
+    /// Returns the intermediate state fields of the aggregate called `name`.
     pub(super) fn state_fields(name: &str) -> Vec<FieldRef> {
-        let parts = [("count", DataType::Int64), ("sum", DataType::Decimal128(DECIMAL128_MAX_PRECISION, 0))];
-        parts.map(|(part, kind)| Field::new(format!("{name}[{part}]"), kind, true).into()).into()
+        let fields = [("count", DataType::Int64), ("sum", DataType::Decimal128(DECIMAL128_MAX_PRECISION, 0))];
+        fields.map(|(suffix, data_type)| Field::new(format!("{name}[{suffix}]"), data_type, true).into()).into()
     }
 
-    fn add(&mut self, spans: &ArrayRef, sign: i64) -> Result<()> {
-        for span in cast(spans, &DataType::Int64)?.as_primitive::<Int64Type>().iter().flatten() {
+    fn add(&mut self, durations: &ArrayRef, sign: i64) -> Result<()> {
+        for duration in cast(durations, &DataType::Int64)?.as_primitive::<Int64Type>().iter().flatten() {
             self.count += sign;
-            self.sum += i128::from(sign) * i128::from(span);
+            self.sum += i128::from(sign) * i128::from(duration);
         }
         Ok(())
     }
 }
 
-impl Accumulator for SpanSum {
+impl Accumulator for DurationSumAccumulator {
     fn update_batch(&mut self, values: &[ArrayRef]) -> Result<()> {
         self.add(&values[0], 1)
     }
@@ -68,15 +73,15 @@ impl Accumulator for SpanSum {
 
     fn evaluate(&mut self) -> Result<ScalarValue> {
         if self.count == 0 {
-            return ScalarValue::try_from(&self.kind);
+            return ScalarValue::try_from(&self.data_type);
         }
         match i64::try_from(if self.is_mean { self.sum / i128::from(self.count) } else { self.sum }) {
-            Ok(span) => ScalarValue::Int64(Some(span)).cast_to(&self.kind),
-            Err(_) => exec_err!("the sum of these spans of time does not fit into 64 bits: sum(extract(epoch FROM …)) gives its seconds"),
+            Ok(duration) => ScalarValue::Int64(Some(duration)).cast_to(&self.data_type),
+            Err(_) => exec_err!("duration overflow: the sum does not fit in 64 bits; use sum(extract(epoch FROM …)) to sum seconds"),
         }
     }
 
     fn size(&self) -> usize {
-        size_of::<SpanSum>()
+        size_of::<DurationSumAccumulator>()
     }
 }

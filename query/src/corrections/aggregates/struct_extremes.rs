@@ -1,7 +1,12 @@
-//! `max(struct(battery, time))`, where some rows have no battery.
+//! `min` and `max` of structs with NULL fields, as in `max(struct(battery, time))`.
 //!
-//! DataFusion reads over a field that is NULL in either of two structs (datafusion-common 55.2, `partial_cmp_struct`). That is no order, so the answer
-//! hung on that of the rows. Here they are compared as in ORDER BY: NULL is above all.
+//! DataFusion 55.2 skips a field that is NULL in either struct (datafusion-common,
+//! `partial_cmp_struct`). That is not a total order, so the result depends on row order:
+//!
+//! `SELECT max(struct(a, b)) FROM (VALUES (1, 9), (NULL, 0)) t(a, b)`
+//!
+//! Stock DataFusion returns (1, 9), although its `ORDER BY` puts (NULL, 0) last. Here structs
+//! compare as in `ORDER BY`: NULL is the greatest value.
 
 use std::collections::VecDeque;
 use std::slice;
@@ -13,112 +18,120 @@ use datafusion::arrow::row::{OwnedRow, RowConverter, Rows, SortField};
 use datafusion::common::{Result, ScalarValue};
 use datafusion::logical_expr::{Accumulator, EmitTo, GroupsAccumulator};
 
-/// Structs as bytes, of which the least are those of the one that is looked for.
+/// Encodes structs in Arrow's row format so that the requested extreme sorts first.
 #[derive(Debug)]
-pub(super) struct Order {
+pub(super) struct StructOrdering {
     converter: RowConverter,
-    kind: DataType,
+    data_type: DataType,
 }
 
-impl Order {
-    /// `None`: it is no struct, or one that has no order.
-    pub(super) fn of(kind: &DataType, wants_greatest: bool) -> Option<Order> {
-        let DataType::Struct(_) = kind else { return None };
-        let options = SortOptions { descending: wants_greatest, nulls_first: wants_greatest };
-        let converter = RowConverter::new(vec![SortField::new_with_options(kind.clone(), options)]).ok()?;
-        Some(Order { converter, kind: kind.clone() })
+impl StructOrdering {
+    /// Returns `None` if the type is not a struct or cannot be ordered.
+    pub(super) fn try_new(data_type: &DataType, is_max: bool) -> Option<StructOrdering> {
+        let DataType::Struct(_) = data_type else { return None };
+        let options = SortOptions { descending: is_max, nulls_first: is_max };
+        let converter = RowConverter::new(vec![SortField::new_with_options(data_type.clone(), options)]).ok()?;
+        Some(StructOrdering { converter, data_type: data_type.clone() })
     }
 
-    fn rows(&self, values: &ArrayRef) -> Result<Rows> {
+    fn encode(&self, values: &ArrayRef) -> Result<Rows> {
         Ok(self.converter.convert_columns(slice::from_ref(values))?)
     }
 
-    fn values<'a>(&self, rows: impl Iterator<Item = Option<&'a OwnedRow>>) -> Result<ArrayRef> {
-        let null = self.rows(&new_null_array(&self.kind, 1))?.row(0).owned();
+    fn decode<'a>(&self, rows: impl Iterator<Item = Option<&'a OwnedRow>>) -> Result<ArrayRef> {
+        let null = self.encode(&new_null_array(&self.data_type, 1))?.row(0).owned();
         let rows: Vec<_> = rows.map(|row| row.unwrap_or(&null).row()).collect();
-        // A dictionary comes back as its values.
-        Ok(cast(&self.converter.convert_rows(rows)?[0], &self.kind)?)
+        // The row converter decodes a dictionary to its value type.
+        Ok(cast(&self.converter.convert_rows(rows)?[0], &self.data_type)?)
     }
 }
 
-/// The first by that order of each group.
-pub(super) struct OfGroups {
-    order: Order,
-    first: Vec<Option<OwnedRow>>,
-    /// Of those rows.
+/// Tracks the minimum or maximum struct of each group.
+pub(super) struct StructMinMaxGroupsAccumulator {
+    order: StructOrdering,
+    best: Vec<Option<OwnedRow>>,
+    /// Total size of the rows in `best`.
     bytes: usize,
 }
 
-impl OfGroups {
-    pub(super) fn new(order: Order) -> OfGroups {
-        OfGroups { order, first: Vec::new(), bytes: 0 }
+impl StructMinMaxGroupsAccumulator {
+    pub(super) fn new(order: StructOrdering) -> StructMinMaxGroupsAccumulator {
+        StructMinMaxGroupsAccumulator { order, best: Vec::new(), bytes: 0 }
     }
 }
 
-fn bytes_of(row: &OwnedRow) -> usize {
+fn row_size(row: &OwnedRow) -> usize {
     row.as_ref().len()
 }
 
-impl GroupsAccumulator for OfGroups {
-    fn update_batch(&mut self, values: &[ArrayRef], group_of: &[usize], filter: Option<&BooleanArray>, groups: usize) -> Result<()> {
-        self.first.resize(groups, None);
-        let counts = |at: usize| values[0].is_valid(at) && filter.is_none_or(|filter| filter.is_valid(at) && filter.value(at));
-        for (at, row) in self.order.rows(&values[0])?.iter().enumerate() {
-            let first = &mut self.first[group_of[at]];
-            if counts(at) && first.as_ref().is_none_or(|first| row < first.row()) {
+impl GroupsAccumulator for StructMinMaxGroupsAccumulator {
+    fn update_batch(
+        &mut self,
+        values: &[ArrayRef],
+        group_indices: &[usize],
+        filter: Option<&BooleanArray>,
+        num_groups: usize,
+    ) -> Result<()> {
+        self.best.resize(num_groups, None);
+        let is_selected =
+            |index: usize| values[0].is_valid(index) && filter.is_none_or(|filter| filter.is_valid(index) && filter.value(index));
+        for (index, row) in self.order.encode(&values[0])?.iter().enumerate() {
+            let best = &mut self.best[group_indices[index]];
+            if is_selected(index) && best.as_ref().is_none_or(|first| row < first.row()) {
                 self.bytes += row.as_ref().len();
-                self.bytes -= first.replace(row.owned()).as_ref().map_or(0, bytes_of);
+                self.bytes -= best.replace(row.owned()).as_ref().map_or(0, row_size);
             }
         }
         Ok(())
     }
 
-    fn merge_batch(&mut self, states: &[ArrayRef], group_of: &[usize], groups: usize) -> Result<()> {
-        self.update_batch(states, group_of, None, groups)
+    fn merge_batch(&mut self, states: &[ArrayRef], group_indices: &[usize], num_groups: usize) -> Result<()> {
+        self.update_batch(states, group_indices, None, num_groups)
     }
 
-    fn evaluate(&mut self, groups: EmitTo) -> Result<ArrayRef> {
-        let given = groups.take_needed(&mut self.first);
-        self.bytes -= given.iter().flatten().map(bytes_of).sum::<usize>();
-        self.order.values(given.iter().map(Option::as_ref))
+    fn evaluate(&mut self, emit_to: EmitTo) -> Result<ArrayRef> {
+        let emitted = emit_to.take_needed(&mut self.best);
+        self.bytes -= emitted.iter().flatten().map(row_size).sum::<usize>();
+        self.order.decode(emitted.iter().map(Option::as_ref))
     }
 
-    fn state(&mut self, groups: EmitTo) -> Result<Vec<ArrayRef>> {
-        Ok(vec![self.evaluate(groups)?])
+    fn state(&mut self, emit_to: EmitTo) -> Result<Vec<ArrayRef>> {
+        Ok(vec![self.evaluate(emit_to)?])
     }
 
     fn convert_to_state(&self, values: &[ArrayRef], filter: Option<&BooleanArray>) -> Result<Vec<ArrayRef>> {
         let Some(filter) = filter else { return Ok(vec![values[0].clone()]) };
-        let left_out: BooleanArray = filter.iter().map(|counts| counts != Some(true)).collect();
-        Ok(vec![nullif(&values[0], &left_out)?])
+        let excluded: BooleanArray = filter.iter().map(|is_selected| is_selected != Some(true)).collect();
+        Ok(vec![nullif(&values[0], &excluded)?])
     }
 
     fn size(&self) -> usize {
-        self.bytes + self.first.capacity() * size_of::<Option<OwnedRow>>()
+        self.bytes + self.best.capacity() * size_of::<Option<OwnedRow>>()
     }
 }
 
-/// The same of all rows, or of a frame that moves.
+/// Tracks the minimum or maximum struct of all rows or of a sliding window frame.
 #[derive(Debug)]
-pub(super) struct OfAll {
-    order: Order,
-    /// In the order of both the rows and their values: those that may be the first once all before them have left.
+pub(super) struct StructMinMaxAccumulator {
+    order: StructOrdering,
+    /// Monotonic queue, sorted by both arrival and value, of the rows that may become the extreme
+    /// once all earlier rows are retracted.
     candidates: VecDeque<OwnedRow>,
-    /// Whether rows ever leave.
-    moves: bool,
+    /// Whether rows can be retracted.
+    is_sliding: bool,
 }
 
-impl OfAll {
-    pub(super) fn new(order: Order, moves: bool) -> OfAll {
-        OfAll { order, candidates: VecDeque::new(), moves }
+impl StructMinMaxAccumulator {
+    pub(super) fn new(order: StructOrdering, is_sliding: bool) -> StructMinMaxAccumulator {
+        StructMinMaxAccumulator { order, candidates: VecDeque::new(), is_sliding }
     }
 }
 
-impl Accumulator for OfAll {
+impl Accumulator for StructMinMaxAccumulator {
     fn update_batch(&mut self, values: &[ArrayRef]) -> Result<()> {
-        for (_, row) in self.order.rows(&values[0])?.iter().enumerate().filter(|(at, _)| values[0].is_valid(*at)) {
+        for (_, row) in self.order.encode(&values[0])?.iter().enumerate().filter(|(index, _)| values[0].is_valid(*index)) {
             while self.candidates.pop_back_if(|last| row < last.row()).is_some() {}
-            if self.moves || self.candidates.is_empty() {
+            if self.is_sliding || self.candidates.is_empty() {
                 self.candidates.push_back(row.owned());
             }
         }
@@ -126,14 +139,14 @@ impl Accumulator for OfAll {
     }
 
     fn retract_batch(&mut self, values: &[ArrayRef]) -> Result<()> {
-        for row in &self.order.rows(&values[0])? {
+        for row in &self.order.encode(&values[0])? {
             self.candidates.pop_front_if(|first| row == first.row());
         }
         Ok(())
     }
 
     fn supports_retract_batch(&self) -> bool {
-        self.moves
+        self.is_sliding
     }
 
     fn merge_batch(&mut self, states: &[ArrayRef]) -> Result<()> {
@@ -141,7 +154,7 @@ impl Accumulator for OfAll {
     }
 
     fn evaluate(&mut self) -> Result<ScalarValue> {
-        ScalarValue::try_from_array(&self.order.values([self.candidates.front()].into_iter())?, 0)
+        ScalarValue::try_from_array(&self.order.decode([self.candidates.front()].into_iter())?, 0)
     }
 
     fn state(&mut self) -> Result<Vec<ScalarValue>> {
@@ -149,6 +162,6 @@ impl Accumulator for OfAll {
     }
 
     fn size(&self) -> usize {
-        size_of::<OfAll>() + self.order.converter.size() + self.candidates.iter().map(bytes_of).sum::<usize>()
+        size_of::<StructMinMaxAccumulator>() + self.order.converter.size() + self.candidates.iter().map(row_size).sum::<usize>()
     }
 }

@@ -1,86 +1,100 @@
-//! `x NOT IN (1, 2) OR x NOT IN (3, 4)` is NULL where `x` is.
+//! Preserves NULL when two `IN` lists test the same expression.
 //!
-//! Of two lists for one value DataFusion makes one, and where nothing is left for that one, true or false also for NULL
-//! (datafusion-optimizer 55.2, `inlist_intersection` and `inlist_except`). It does not see a list behind a name, so one of two has a name
-//! while it simplifies them. Names of conditions get lost where it takes out what both sides of an OR have, as in
-//! `k = 1 AND x NOT IN (1, 2) OR k = 1 AND x NOT IN (3, 4)`: there the columns of each list have one.
+//! DataFusion 55.2 merges such lists. If the merged list is empty, it folds the predicate to true
+//! or false even for NULL input (datafusion-optimizer, `inlist_intersection` and `inlist_except`):
+//!
+//! `SELECT x NOT IN (1, 2) OR x NOT IN (3, 4) FROM (VALUES (1), (NULL)) t(x)`
+//!
+//! Stock DataFusion returns true for the NULL row instead of NULL. The simplifier does not look
+//! through aliases, so one of the two lists is aliased while it runs. Aliases on predicates are
+//! lost when it factors common terms out of an `OR`, as in `k = 1 AND x NOT IN (1, 2) OR k = 1 AND
+//! x NOT IN (3, 4)`. In that case the columns of each list are aliased too.
 
 use datafusion::common::Result;
 use datafusion::common::tree_node::{Transformed, TreeNode, TreeNodeRecursion};
 use datafusion::logical_expr::{BinaryExpr, Expr, LogicalPlan, Operator};
 use datafusion::optimizer::OptimizerConfig;
 
-use crate::corrections::plans::Rule;
-use crate::expressions::changed;
+use crate::corrections::plans::LogicalRule;
+use crate::expressions::rewrite_node_exprs;
 
-/// For the rule that simplifies expressions.
-pub(crate) fn apart(rule: &Rule, step: LogicalPlan, config: &dyn OptimizerConfig) -> Result<Transformed<LogicalPlan>> {
-    let mut has_two = false;
-    step.apply_expressions(|expression| {
-        has_two |= expression.exists(|part| Ok(joins_lists(part)))?;
-        Ok(if has_two { TreeNodeRecursion::Stop } else { TreeNodeRecursion::Continue })
+/// Wraps the `simplify_expressions` rule so that it does not merge `IN` lists.
+pub(crate) fn simplify_without_merging(
+    rule: &LogicalRule,
+    plan_node: LogicalPlan,
+    config: &dyn OptimizerConfig,
+) -> Result<Transformed<LogicalPlan>> {
+    let mut has_list_pair = false;
+    plan_node.apply_expressions(|expression| {
+        has_list_pair |= expression.exists(|expr| Ok(combines_lists(expr)))?;
+        Ok(if has_list_pair { TreeNodeRecursion::Stop } else { TreeNodeRecursion::Continue })
     })?;
-    if !has_two {
-        return rule.rewrite(step, config);
+    if !has_list_pair {
+        return rule.rewrite(plan_node, config);
     }
-    let step = changed(step, named)?.data;
-    rule.rewrite(step, config)?.map_data(|step| Ok(changed(step, |expression| Ok(expression.unalias_nested()))?.data))
+    let plan_node = rewrite_node_exprs(plan_node, alias_lists)?.data;
+    rule.rewrite(plan_node, config)?
+        .map_data(|plan_node| Ok(rewrite_node_exprs(plan_node, |expression| Ok(expression.unalias_nested()))?.data))
 }
 
-fn named(expression: Expr) -> Result<Transformed<Expr>> {
-    let expression = match expression.exists(|part| Ok(may_share(part)))? {
-        true => expression.transform_up(with_own_columns)?,
+fn alias_lists(expression: Expr) -> Result<Transformed<Expr>> {
+    let expression = match expression.exists(|expr| Ok(may_have_common_term(expr)))? {
+        true => expression.transform_up(alias_list_columns)?,
         false => Transformed::no(expression),
     };
-    expression.transform_data(|expression| expression.transform_up(|part| Ok(with_name(part))))
+    expression.transform_data(|expression| expression.transform_up(|expr| Ok(alias_second_list(expr))))
 }
 
-/// Whether both sides of an OR may have a condition that DataFusion takes out.
-fn may_share(part: &Expr) -> bool {
-    let has_several = |side: &Expr| matches!(side, Expr::BinaryExpr(BinaryExpr { op: Operator::And, .. }));
-    matches!(part, Expr::BinaryExpr(BinaryExpr { left, op: Operator::Or, right }) if has_several(left) && has_several(right))
+/// Returns whether `expr` is an `OR` whose sides may have a common term that DataFusion factors
+/// out.
+fn may_have_common_term(expr: &Expr) -> bool {
+    let is_conjunction = |side: &Expr| matches!(side, Expr::BinaryExpr(BinaryExpr { op: Operator::And, .. }));
+    matches!(expr, Expr::BinaryExpr(BinaryExpr { left, op: Operator::Or, right }) if is_conjunction(left) && is_conjunction(right))
 }
 
-/// The columns of a list, or of what may become one, are called by it: those of the same list on both sides stay the same.
-fn with_own_columns(part: Expr) -> Result<Transformed<Expr>> {
-    if !matches!(part, Expr::InList(_) | Expr::Not(_)) {
-        return Ok(Transformed::no(part));
+/// Aliases the columns of a list, or of an expression that may become one, with a name derived from
+/// that list. Identical lists on both sides therefore stay identical.
+fn alias_list_columns(expr: Expr) -> Result<Transformed<Expr>> {
+    if !matches!(expr, Expr::InList(_) | Expr::Not(_)) {
+        return Ok(Transformed::no(expr));
     }
-    // Short: each of its columns has it.
-    let name = model::secret_hash(part.schema_name().to_string().as_bytes()).to_string();
-    part.transform_down(|part| {
-        Ok(match part {
-            Expr::Column(_) => Transformed::new(part.alias(&name), true, TreeNodeRecursion::Jump),
-            // In a subquery's value names would stay.
-            Expr::Alias(_) | Expr::InSubquery(_) => Transformed::new(part, false, TreeNodeRecursion::Jump),
-            _ => Transformed::no(part),
+    // Use a hash to keep the alias short, since every column carries it.
+    let name = model::keyed_hash(expr.schema_name().to_string().as_bytes()).to_string();
+    expr.transform_down(|expr| {
+        Ok(match expr {
+            Expr::Column(_) => Transformed::new(expr.alias(&name), true, TreeNodeRecursion::Jump),
+            // Aliases in the operand of an `IN` subquery would not be removed afterwards.
+            Expr::Alias(_) | Expr::InSubquery(_) => Transformed::new(expr, false, TreeNodeRecursion::Jump),
+            _ => Transformed::no(expr),
         })
     })
 }
 
-/// Whether both sides of an AND or OR are lists, or may become some. One list of `x = 1 OR x = 2` is as good as both, so these are none.
-fn joins_lists(part: &Expr) -> bool {
-    let Expr::BinaryExpr(BinaryExpr { left, op: op @ (Operator::And | Operator::Or), right }) = part else { return false };
+/// Returns whether both sides of an `AND` or `OR` are lists or may become lists. Merging
+/// `x = 1 OR x = 2` into one list is harmless, so it does not count.
+fn combines_lists(expr: &Expr) -> bool {
+    let Expr::BinaryExpr(BinaryExpr { left, op: op @ (Operator::And | Operator::Or), right }) = expr else { return false };
     let has_list = |side: &Expr| {
-        let found = side.exists(|part| {
-            Ok(match part {
+        let result = side.exists(|expr| {
+            Ok(match expr {
                 Expr::InList(_) | Expr::Not(_) => true,
                 Expr::BinaryExpr(BinaryExpr { op: Operator::Or, .. }) => *op == Operator::And,
                 _ => false,
             })
         });
-        found.expect("nothing here fails")
+        result.expect("the closure is infallible")
     };
     has_list(right) && has_list(left)
 }
 
-/// The second of two lists gets the name that it has anyway: columns are called by it.
-fn with_name(mut part: Expr) -> Transformed<Expr> {
-    let is_changed = joins_lists(&part);
-    if is_changed && let Expr::BinaryExpr(BinaryExpr { right, .. }) = &mut part {
+/// Aliases the second of two lists with its own schema name, so that output column names do not
+/// change.
+fn alias_second_list(mut expr: Expr) -> Transformed<Expr> {
+    let is_changed = combines_lists(&expr);
+    if is_changed && let Expr::BinaryExpr(BinaryExpr { right, .. }) = &mut expr {
         let second: &mut Expr = right;
         let name = second.schema_name().to_string();
         *second = std::mem::take(second).alias(name);
     }
-    Transformed::new_transformed(part, is_changed)
+    Transformed::new_transformed(expr, is_changed)
 }

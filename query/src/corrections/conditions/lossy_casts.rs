@@ -1,8 +1,14 @@
-//! `(bytes / 1000)::BIGINT = 1` is true of 1,500 bytes.
+//! Prevents lossy casts from being unwrapped in comparisons, as in `(bytes / 1000)::BIGINT = 1`,
+//! where dividing an unsigned integer yields a decimal.
 //!
-//! Where a cast is compared with a value, DataFusion casts that value back instead, also where the cast cuts digits off or gives NULL for
-//! what does not fit (datafusion-optimizer 55.2, `unwrap_cast`). An unsigned number that is divided is a decimal. Such casts go through a
-//! function that it does not look into.
+//! When a cast is compared with a literal, DataFusion 55.2 removes the cast and casts the literal
+//! instead, even if the cast truncates digits or returns NULL on overflow (datafusion-optimizer,
+//! `unwrap_cast`):
+//!
+//! `SELECT x FROM (VALUES (1.5::DECIMAL(4, 1))) t(x) WHERE x::BIGINT = 1`
+//!
+//! Stock DataFusion returns no rows instead of one. Here such casts are wrapped in a function that
+//! is opaque to the optimizer.
 
 use datafusion::arrow::datatypes::DataType;
 use datafusion::common::config::ConfigOptions;
@@ -12,41 +18,45 @@ use datafusion::logical_expr::expr::{Cast, TryCast};
 use datafusion::logical_expr::{Expr, ExprSchemable, LogicalPlan};
 use datafusion::optimizer::AnalyzerRule;
 
-use crate::corrections::orders::opaque::{hidden, keeps_apart};
-use crate::expressions::all_changed_by_type;
+use crate::corrections::orders::opaque::{is_injective_cast, make_opaque};
+use crate::expressions::rewrite_all_exprs_with_schema;
 
-/// The rule; for plans whose types are agreed on. What is compared may be a column of a subquery, so it looks at all casts.
+/// Analyzer rule that hides lossy casts from the optimizer. Runs after type coercion and covers all
+/// casts, because the comparison may be in an outer query.
 #[derive(Debug)]
-pub(crate) struct LossyCasts;
+pub(crate) struct HideLossyCasts;
 
-impl AnalyzerRule for LossyCasts {
+impl AnalyzerRule for HideLossyCasts {
     fn name(&self) -> &str {
-        "lossy_casts"
+        "hide_lossy_casts"
     }
 
     fn analyze(&self, plan: LogicalPlan, _config: &ConfigOptions) -> Result<LogicalPlan> {
-        all_changed_by_type(plan, |part, schema| {
-            Ok(if is_lossy(&part, schema) { Transformed::yes(hidden(part)) } else { Transformed::no(part) })
+        rewrite_all_exprs_with_schema(plan, |sub_expr, schema| {
+            Ok(if is_lossy(&sub_expr, schema) { Transformed::yes(make_opaque(sub_expr)) } else { Transformed::no(sub_expr) })
         })
     }
 }
 
-fn is_lossy(part: &Expr, schema: &DFSchema) -> bool {
-    let (Expr::Cast(Cast { expr, field }) | Expr::TryCast(TryCast { expr, field })) = part else { return false };
+fn is_lossy(sub_expr: &Expr, schema: &DFSchema) -> bool {
+    let (Expr::Cast(Cast { expr, field }) | Expr::TryCast(TryCast { expr, field })) = sub_expr else { return false };
     let (Ok(from), to) = (expr.get_type(schema), field.data_type()) else { return false };
     let is_lossy = match (scale(&from), scale(to)) {
-        (Some(had), Some(has)) => has < had || (matches!(part, Expr::TryCast(_)) && !keeps_apart(&from, to)),
-        // Here it is the way back that cuts something off: of the time that seconds are compared with.
-        _ => matches!((&from, to), (DataType::Timestamp(..), DataType::Timestamp(..))) && !keeps_apart(to, &from),
+        (Some(from_scale), Some(to_scale)) => {
+            to_scale < from_scale || (matches!(sub_expr, Expr::TryCast(_)) && !is_injective_cast(&from, to))
+        }
+        // For timestamps the reverse cast is the lossy one: it truncates the literal that a coarser
+        // timestamp is compared with.
+        _ => matches!((&from, to), (DataType::Timestamp(..), DataType::Timestamp(..))) && !is_injective_cast(to, &from),
     };
     is_lossy && (expr.any_column_refs() || expr.contains_outer())
 }
 
-/// Digits after the point, of integers and decimals.
-fn scale(kind: &DataType) -> Option<i8> {
+/// Returns the number of fractional digits of an integer or decimal type.
+fn scale(data_type: &DataType) -> Option<i8> {
     use DataType::{Decimal32, Decimal64, Decimal128, Decimal256};
-    match kind {
+    match data_type {
         Decimal32(_, scale) | Decimal64(_, scale) | Decimal128(_, scale) | Decimal256(_, scale) => Some(*scale),
-        _ => kind.is_integer().then_some(0),
+        _ => data_type.is_integer().then_some(0),
     }
 }

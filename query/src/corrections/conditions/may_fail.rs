@@ -1,10 +1,20 @@
-//! What may fail is computed only for rows that are asked for: `WHERE packets > 0 AND bytes / packets > 9`.
+//! Short-circuit evaluation for expressions that can fail.
 //!
-//! DataFusion computes both sides of AND and OR for all rows, unless one of them decides for nearly all; it makes AND and OR of a CASE that
-//! gives a condition, and one filter of a subquery's and that around it. Of an aggregate with FILTER it computes the arguments for all rows.
-//! [`MayFail`] puts such arguments behind a CASE. [`in_turn`] does the same with conditions once all rules have seen the plan: those that
-//! cannot fail are a filter of their own, and the others are asked one after the other. What stands in a filter twice, as `x` of
-//! `x::INT BETWEEN 1 AND 3` does, it computes once and below, unless a condition before it may decide: [`failing_last`] sees to that.
+//! DataFusion 55.2 evaluates both sides of `AND` and `OR` for all rows unless one side decides
+//! nearly all of them. It also rewrites a boolean `CASE` into `AND` and `OR`, merges a subquery's
+//! filter with the outer filter, and evaluates the arguments of an aggregate for rows that its
+//! `FILTER` excludes:
+//!
+//! `SELECT x FROM (VALUES (100, 5), (0, 0)) t(x, n) WHERE n > 0 AND x / n > 9`
+//!
+//! Stock DataFusion fails with "Divide by zero error". The workaround has three parts:
+//!
+//! - [`GuardFilteredArguments`] wraps fallible aggregate arguments in a `CASE`.
+//! - [`short_circuit_predicates`] does the same for predicates after optimization. Infallible terms
+//!   get their own filter, and the others are evaluated in sequence.
+//! - [`move_fallible_terms_last`] reorders terms before common subexpression elimination. That rule
+//!   computes a repeated subexpression, such as the cast in `x::INT BETWEEN 1 AND 3`, below the
+//!   filter unless an earlier term may short-circuit it.
 
 use datafusion::arrow::datatypes::DataType;
 use datafusion::common::config::ConfigOptions;
@@ -15,10 +25,11 @@ use datafusion::logical_expr::utils::{conjunction, merge_schema, split_binary_ow
 use datafusion::logical_expr::{BinaryExpr, Expr, ExprSchemable, Filter, LogicalPlan, Operator, SortExpr, binary_expr, lit};
 use datafusion::optimizer::AnalyzerRule;
 
-use crate::expressions::{all_changed_by_type, changed};
+use crate::expressions::{rewrite_all_exprs_with_schema, rewrite_node_exprs};
 
-/// Functions that give something for whatever they get: conditions with them may well be what keeps others from failing.
-const SURE: [&str; 14] = [
+/// Functions that succeed for any input. Predicates that use them may be the guards of fallible
+/// predicates.
+const INFALLIBLE_FUNCTIONS: [&str; 14] = [
     "btrim",
     "character_length",
     "coalesce",
@@ -35,167 +46,175 @@ const SURE: [&str; 14] = [
     "upper",
 ];
 
-/// The rule for FILTER; for plans whose types are agreed on.
+/// Analyzer rule that evaluates fallible aggregate arguments only for rows that pass the `FILTER`
+/// clause. Runs after type coercion.
 #[derive(Debug)]
-pub(crate) struct MayFail;
+pub(crate) struct GuardFilteredArguments;
 
-impl AnalyzerRule for MayFail {
+impl AnalyzerRule for GuardFilteredArguments {
     fn name(&self) -> &str {
-        "may_fail"
+        "guard_filtered_arguments"
     }
 
     fn analyze(&self, plan: LogicalPlan, _config: &ConfigOptions) -> Result<LogicalPlan> {
-        all_changed_by_type(plan, |mut part, schema| {
-            let is_changed = match &mut part {
+        rewrite_all_exprs_with_schema(plan, |mut sub_expr, schema| {
+            let is_changed = match &mut sub_expr {
                 Expr::AggregateFunction(call) => {
                     let params = &mut call.params;
-                    behind(params.filter.as_deref(), &mut params.args, &mut params.order_by, schema)
+                    guard_arguments(params.filter.as_deref(), &mut params.args, &mut params.order_by, schema)
                 }
                 Expr::WindowFunction(call) => {
                     let params = &mut call.params;
-                    behind(params.filter.as_deref(), &mut params.args, &mut [], schema)
+                    guard_arguments(params.filter.as_deref(), &mut params.args, &mut [], schema)
                 }
                 _ => false,
             };
-            Ok(Transformed::new_transformed(part, is_changed))
+            Ok(Transformed::new_transformed(sub_expr, is_changed))
         })
     }
 }
 
-/// Whether some of these values are now computed only where the filter lets a row through.
-fn behind(filter: Option<&Expr>, args: &mut [Expr], order: &mut [SortExpr], schema: &DFSchema) -> bool {
+/// Wraps each fallible argument and sort key in a `CASE` on `filter`. Returns whether anything
+/// changed.
+fn guard_arguments(filter: Option<&Expr>, args: &mut [Expr], order: &mut [SortExpr], schema: &DFSchema) -> bool {
     let Some(filter) = filter.filter(|filter| !filter.is_volatile()) else { return false };
     let mut is_changed = false;
-    for value in args.iter_mut().chain(order.iter_mut().map(|by| &mut by.expr)) {
-        // What has no columns is a setting of the function, and must stay a constant.
+    for value in args.iter_mut().chain(order.iter_mut().map(|key| &mut key.expr)) {
+        // An argument without columns is a parameter of the function and must stay a constant.
         if may_fail(value, schema) && !value.column_refs().is_empty() {
-            *value = only_where(filter.clone(), std::mem::take(value));
+            *value = case_when(filter.clone(), std::mem::take(value));
             is_changed = true;
         }
     }
     is_changed
 }
 
-fn only_where(condition: Expr, value: Expr) -> Expr {
+fn case_when(condition: Expr, value: Expr) -> Expr {
     Expr::Case(Case::new(None, vec![(Box::new(condition), Box::new(value))], None))
 }
 
-/// The plan with filters in which what may fail comes last.
-pub(crate) fn failing_last(plan: LogicalPlan) -> Result<Transformed<LogicalPlan>> {
-    plan.transform_up(|step| {
-        let LogicalPlan::Filter(filter) = &step else { return Ok(Transformed::no(step)) };
+/// Reorders the terms of each filter so that the fallible ones come last.
+pub(crate) fn move_fallible_terms_last(plan: LogicalPlan) -> Result<Transformed<LogicalPlan>> {
+    plan.transform_up(|plan_node| {
+        let LogicalPlan::Filter(filter) = &plan_node else { return Ok(Transformed::no(plan_node)) };
         let schema = filter.input.schema().clone();
-        let is_needed = connects(&step)? && may_fail(&filter.predicate, &schema);
-        if is_needed { changed(step, |e| in_order(e, &schema, binary_expr)) } else { Ok(Transformed::no(step)) }
+        let is_needed = has_connective(&plan_node)? && may_fail(&filter.predicate, &schema);
+        if is_needed { rewrite_node_exprs(plan_node, |e| reorder_terms(e, &schema, binary_expr)) } else { Ok(Transformed::no(plan_node)) }
     })
 }
 
-/// The plan with conditions that are asked in turn.
-pub(crate) fn in_turn(plan: &LogicalPlan) -> Result<LogicalPlan> {
-    let plan = plan.clone().transform_up(|step| match step {
-        // Its conditions only say what need not be read.
-        LogicalPlan::TableScan(_) => Ok(Transformed::no(step)),
-        LogicalPlan::Filter(filter) => filtered(filter).map(Transformed::yes),
-        step if connects(&step)? => {
-            let schema = merge_schema(&step.inputs());
-            changed(step, |e| guarded(e, &schema))
+/// Rewrites predicates so that a fallible term is evaluated only for rows that earlier terms have
+/// not decided.
+pub(crate) fn short_circuit_predicates(plan: &LogicalPlan) -> Result<LogicalPlan> {
+    let plan = plan.clone().transform_up(|plan_node| match plan_node {
+        // Scan filters are used only for pruning.
+        LogicalPlan::TableScan(_) => Ok(Transformed::no(plan_node)),
+        LogicalPlan::Filter(filter) => split_filter(filter).map(Transformed::yes),
+        plan_node if has_connective(&plan_node)? => {
+            let schema = merge_schema(&plan_node.inputs());
+            rewrite_node_exprs(plan_node, |e| guard_fallible_terms(e, &schema))
         }
-        step => Ok(Transformed::no(step)),
+        plan_node => Ok(Transformed::no(plan_node)),
     })?;
     Ok(plan.data)
 }
 
-/// Whether a step has AND or OR in it.
-fn connects(step: &LogicalPlan) -> Result<bool> {
+/// Returns whether a plan node has an expression that contains `AND` or `OR`.
+fn has_connective(plan_node: &LogicalPlan) -> Result<bool> {
     let mut found = false;
-    step.apply_expressions(|e| {
-        found |= e.exists(|part| Ok(connective(part).is_some()))?;
+    plan_node.apply_expressions(|e| {
+        found |= e.exists(|sub_expr| Ok(as_connective(sub_expr).is_some()))?;
         Ok(if found { TreeNodeRecursion::Stop } else { TreeNodeRecursion::Continue })
     })?;
     Ok(found)
 }
 
-fn connective(part: &Expr) -> Option<Operator> {
-    match part {
+fn as_connective(sub_expr: &Expr) -> Option<Operator> {
+    match sub_expr {
         Expr::BinaryExpr(BinaryExpr { op: op @ (Operator::And | Operator::Or), .. }) => Some(*op),
         _ => None,
     }
 }
 
-/// A filter of what cannot fail, and one above it that asks the rest.
-fn filtered(filter: Filter) -> Result<LogicalPlan> {
+/// Splits a filter into one with the infallible terms and, above it, one that evaluates the
+/// remaining terms in sequence.
+fn split_filter(filter: Filter) -> Result<LogicalPlan> {
     let schema = filter.input.schema().clone();
     let mut terms = Vec::new();
     for term in split_binary_owned(filter.predicate, Operator::And) {
-        terms.push(guarded(term, &schema)?.data);
+        terms.push(guard_fallible_terms(term, &schema)?.data);
     }
-    let (mut failing, sure): (Vec<Expr>, Vec<Expr>) = terms.into_iter().partition(|term| may_fail(term, &schema));
+    let (mut fallible, infallible): (Vec<Expr>, Vec<Expr>) = terms.into_iter().partition(|term| may_fail(term, &schema));
     let mut input = filter.input;
-    let last = failing.pop();
-    if let Some(sure) = conjunction(sure) {
-        let below = LogicalPlan::Filter(Filter::try_new(sure, input)?);
+    let last = fallible.pop();
+    if let Some(infallible) = conjunction(infallible) {
+        let below = LogicalPlan::Filter(Filter::try_new(infallible, input)?);
         if last.is_none() {
             return Ok(below);
         }
         input = below.into();
     }
-    let last = last.expect("a filter has a condition");
-    let predicate = match failing.is_empty() {
+    let last = last.expect("a filter has at least one term");
+    let predicate = match fallible.is_empty() {
         true => last,
         false => {
-            let decided = failing.into_iter().map(|term| (Box::new(term.is_not_true()), Box::new(lit(false))));
-            Expr::Case(Case::new(None, decided.collect(), Some(Box::new(last))))
+            let guards = fallible.into_iter().map(|term| (Box::new(term.is_not_true()), Box::new(lit(false))));
+            Expr::Case(Case::new(None, guards.collect(), Some(Box::new(last))))
         }
     };
     Ok(LogicalPlan::Filter(Filter::try_new(predicate, input)?))
 }
 
-/// An expression in which what may fail is asked where the rest of its AND or OR has not decided.
-fn guarded(expression: Expr, schema: &DFSchema) -> Result<Transformed<Expr>> {
-    in_order(expression, schema, |sure, op, failing| {
-        let undecided = if op == Operator::And { sure.clone().is_not_false() } else { sure.clone().is_not_true() };
-        binary_expr(sure, op, only_where(undecided, failing))
+/// Rewrites each `AND` and `OR` so that its fallible terms are evaluated only where the other terms
+/// have not decided the result.
+fn guard_fallible_terms(expression: Expr, schema: &DFSchema) -> Result<Transformed<Expr>> {
+    reorder_terms(expression, schema, |infallible, op, fallible| {
+        let undecided = if op == Operator::And { infallible.clone().is_not_false() } else { infallible.clone().is_not_true() };
+        binary_expr(infallible, op, case_when(undecided, fallible))
     })
 }
 
-/// An expression in whose ANDs and ORs what may fail comes after the rest, `joined` with it.
-fn in_order(expression: Expr, schema: &DFSchema, joined: fn(Expr, Operator, Expr) -> Expr) -> Result<Transformed<Expr>> {
-    expression.transform_down(|part| {
-        let Some(op) = connective(&part) else { return Ok(Transformed::no(part)) };
+/// Partitions the terms of each `AND` and `OR` into infallible and fallible ones, and joins the two
+/// groups with `combine`.
+fn reorder_terms(expression: Expr, schema: &DFSchema, combine: fn(Expr, Operator, Expr) -> Expr) -> Result<Transformed<Expr>> {
+    expression.transform_down(|sub_expr| {
+        let Some(op) = as_connective(&sub_expr) else { return Ok(Transformed::no(sub_expr)) };
         let mut terms = Vec::new();
-        for term in split_binary_owned(part, op) {
-            terms.push(in_order(term, schema, joined)?.data);
+        for term in split_binary_owned(sub_expr, op) {
+            terms.push(reorder_terms(term, schema, combine)?.data);
         }
-        let (failing, sure): (Vec<Expr>, Vec<Expr>) = terms.into_iter().partition(|term| may_fail(term, schema));
-        let all = |terms: Vec<Expr>| terms.into_iter().reduce(|left, right| binary_expr(left, op, right));
-        let whole = match (all(sure), all(failing)) {
-            (Some(sure), Some(failing)) => joined(sure, op, failing),
-            (sure, failing) => sure.or(failing).expect("an operator has two sides"),
+        let (fallible, infallible): (Vec<Expr>, Vec<Expr>) = terms.into_iter().partition(|term| may_fail(term, schema));
+        let join_terms = |terms: Vec<Expr>| terms.into_iter().reduce(|left, right| binary_expr(left, op, right));
+        let combined = match (join_terms(infallible), join_terms(fallible)) {
+            (Some(infallible), Some(fallible)) => combine(infallible, op, fallible),
+            (infallible, fallible) => infallible.or(fallible).expect("a binary operator has operands"),
         };
-        Ok(Transformed::new(whole, true, TreeNodeRecursion::Jump))
+        Ok(Transformed::new(combined, true, TreeNodeRecursion::Jump))
     })
 }
 
-/// Whether an expression may be an error for some rows. Sums of times are taken to stay within reach.
+/// Returns whether an expression can fail for some rows. Temporal arithmetic is assumed not to
+/// overflow.
 fn may_fail(expression: &Expr, schema: &DFSchema) -> bool {
     use Operator::{Divide, Minus, Modulo, Multiply, Plus, RegexIMatch, RegexMatch, RegexNotIMatch, RegexNotMatch};
-    let is_sure = |from: &DataType, to: &DataType| {
+    let is_infallible_cast = |from: &DataType, to: &DataType| {
         from == to || to.is_string() || (from.is_numeric() && to.is_floating()) || (from.is_temporal() && to.is_temporal())
     };
-    let fails = |part: &Expr| match part {
-        // Both sides have one type; the left one may be a long chain.
+    let is_fallible = |sub_expr: &Expr| match sub_expr {
+        // Both operands have the same type. Check the right one, since the left may be a long
+        // chain.
         Expr::BinaryExpr(BinaryExpr { op: Plus | Minus | Multiply | Divide | Modulo, right, .. }) => {
-            !right.get_type(schema).is_ok_and(|kind| kind.is_floating() || kind.is_temporal())
+            !right.get_type(schema).is_ok_and(|data_type| data_type.is_floating() || data_type.is_temporal())
         }
-        // A text of the table may be no pattern.
+        // A pattern read from a column may be an invalid regular expression.
         Expr::BinaryExpr(BinaryExpr { op: RegexMatch | RegexIMatch | RegexNotMatch | RegexNotIMatch, right, .. }) => {
             !right.column_refs().is_empty()
         }
-        Expr::Cast(Cast { expr, field }) => !expr.get_type(schema).is_ok_and(|from| is_sure(&from, field.data_type())),
-        // Ours with such names never do.
-        Expr::ScalarFunction(call) => !call.name().starts_with("alluvium.") && !SURE.contains(&call.name()),
+        Expr::Cast(Cast { expr, field }) => !expr.get_type(schema).is_ok_and(|from| is_infallible_cast(&from, field.data_type())),
+        // Internal `alluvium.*` functions never fail.
+        Expr::ScalarFunction(call) => !call.name().starts_with("alluvium.") && !INFALLIBLE_FUNCTIONS.contains(&call.name()),
         Expr::HigherOrderFunction(_) => true,
         _ => false,
     };
-    expression.exists(|part| Ok(fails(part))).unwrap_or(true)
+    expression.exists(|sub_expr| Ok(is_fallible(sub_expr))).unwrap_or(true)
 }

@@ -1,11 +1,16 @@
-//! Conditions that DataFusion makes others of, or asks of the wrong rows.
+//! Workarounds for predicates that DataFusion 55.2 rewrites incorrectly or evaluates on the wrong
+//! rows. For example:
 //!
-//! | file | what is corrected |
+//! `SELECT x FROM (VALUES (100, 5), (0, 0)) t(x, n) WHERE n > 0 AND x / n > 9`
+//!
+//! Stock DataFusion fails with "Divide by zero error".
+//!
+//! | Module | Problem |
 //! |---|---|
-//! | `lists` | `IN` with columns in its list; two lists for one value |
-//! | `patterns`, `sides` | rows that `~` and `5 = x` would miss |
-//! | `lossy_casts` | casts that cut something off, which it leaves out of a comparison |
-//! | `may_fail` | what may be an error, computed for rows that nobody asks for |
+//! | `in_list` | Merging two `IN` lists loses NULL |
+//! | `patterns`, `commuted_comparison` | `~` and `5 = x` match the wrong rows |
+//! | `lossy_casts` | Truncating casts are removed from comparisons |
+//! | `short_circuit` | Fallible expressions are evaluated for rows that are filtered out |
 
 pub(super) mod lists;
 pub(super) mod lossy_casts;

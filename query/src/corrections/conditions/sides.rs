@@ -1,8 +1,12 @@
-//! `v = 5 AND 5 = v` is `v = 5`, and `v >= 5 AND 5 < v` is `v > 5`.
+//! Normalizes comparisons so that the column is on the left.
 //!
-//! Of several conditions about one column DataFusion keeps the strictest (datafusion-optimizer 55.2, `simplify_predicates`). Two that say
-//! the same from either side it takes for two different values, which no row has, and which of two is strict it looks up as if the column
-//! stood left. Here it does.
+//! DataFusion 55.2 reduces several predicates on one column to the strictest (datafusion-optimizer,
+//! `simplify_predicates`). It treats `v = 5` and `5 = v` as contradictory, and picks the stricter
+//! of `v >= 5` and `5 < v` as if the column were always on the left:
+//!
+//! `SELECT v FROM (VALUES (2.0), (3.0), (4.0)) t(v) WHERE v = 2 AND 2 = v`
+//!
+//! Stock DataFusion returns no rows instead of one.
 
 use datafusion::common::Result;
 use datafusion::common::config::ConfigOptions;
@@ -10,40 +14,42 @@ use datafusion::common::tree_node::{Transformed, TreeNode, TreeNodeRecursion};
 use datafusion::logical_expr::{BinaryExpr, Expr, LogicalPlan, Operator};
 use datafusion::optimizer::AnalyzerRule;
 
-use crate::expressions::all_changed;
+use crate::expressions::rewrite_all_exprs;
 
-/// The rule; for plans whose types are agreed on, as a value may have become a cast of one.
+/// Analyzer rule that moves the column to the left of each comparison. Runs after type coercion,
+/// which may wrap a literal in a cast.
 #[derive(Debug)]
-pub(crate) struct ColumnsLeft;
+pub(crate) struct NormalizeComparisons;
 
-impl AnalyzerRule for ColumnsLeft {
+impl AnalyzerRule for NormalizeComparisons {
     fn name(&self) -> &str {
-        "columns_left"
+        "normalize_comparisons"
     }
 
     fn analyze(&self, plan: LogicalPlan, _config: &ConfigOptions) -> Result<LogicalPlan> {
-        all_changed(plan, column_left)
+        rewrite_all_exprs(plan, move_column_left)
     }
 }
 
-/// The same for filters above each other that are about to become one: a column may have given way to its value since.
-pub(crate) fn columns_left(plan: LogicalPlan) -> Result<Transformed<LogicalPlan>> {
-    plan.transform_down(|step| match step {
-        LogicalPlan::Filter(_) => step.map_expressions(|condition| condition.transform_up(|part| Ok(column_left(part)))),
-        _ => Ok(Transformed::new(step, false, TreeNodeRecursion::Stop)),
+/// Normalizes stacked filters just before they are merged, since a column may have been replaced by
+/// a constant after analysis.
+pub(crate) fn normalize_stacked_filters(plan: LogicalPlan) -> Result<Transformed<LogicalPlan>> {
+    plan.transform_down(|plan_node| match plan_node {
+        LogicalPlan::Filter(_) => plan_node.map_expressions(|condition| condition.transform_up(|expr| Ok(move_column_left(expr)))),
+        _ => Ok(Transformed::new(plan_node, false, TreeNodeRecursion::Stop)),
     })
     .map(|plan| Transformed::new_transformed(plan.data, plan.transformed))
 }
 
-fn column_left(part: Expr) -> Transformed<Expr> {
+fn move_column_left(expr: Expr) -> Transformed<Expr> {
     use Operator::{Eq, Gt, GtEq, Lt, LtEq};
-    match part {
+    match expr {
         Expr::BinaryExpr(BinaryExpr { left, op: op @ (Eq | Lt | LtEq | Gt | GtEq), right })
             if right.any_column_refs() && !left.any_column_refs() && !left.contains_outer() =>
         {
-            let op = op.swap().expect("comparisons have two sides");
+            let op = op.swap().expect("comparison operators can be swapped");
             Transformed::yes(Expr::BinaryExpr(BinaryExpr { left: right, op, right: left }))
         }
-        part => Transformed::no(part),
+        expr => Transformed::no(expr),
     }
 }

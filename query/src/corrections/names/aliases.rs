@@ -1,13 +1,22 @@
-//! `SELECT avg(v) AS v … HAVING avg(v) > 1 ORDER BY avg(v)`: a column of the answer that has the name of one of the table.
+//! Resolves output aliases that shadow input columns, as in `SELECT avg(v) AS v … HAVING avg(v) > 1
+//! ORDER BY avg(v)`.
 //!
-//! In ORDER BY DataFusion takes a name for the answer's column wherever it stands (datafusion-sql 55.2, `order_by_to_sort_expr`), so it would
-//! order by the average of averages, and by `10 - (10 - v)` where `10 - v AS v` is repeated. Here what repeats a column of the answer is that
-//! column, and what an aggregate gets is the table's, where there is one table. Elsewhere the answer's column comes first.
+//! DataFusion 55.2 resolves a name anywhere in `ORDER BY` to the output column (datafusion-sql,
+//! `order_by_to_sort_expr`), so it tries to sort by an average of averages, or sorts by
+//! `10 - (10 - v)` here:
 //!
-//! In HAVING and QUALIFY the table's comes first, but not where the table is a subquery without a name (`resolve_aliases_to_exprs`). So that
-//! gets one where an aggregate or a window function there would get the answer's column.
+//! `SELECT 10 - v AS v FROM (VALUES (1), (2)) t(v) ORDER BY 10 - v`
 //!
-//! `SELECT k, round(avg(v), 2) … ORDER BY 2` it refuses, where what is computed of an aggregate has no name. That stands for its number here.
+//! Stock DataFusion returns 9, 8. The AST is rewritten as follows:
+//!
+//! - A sort key that repeats an output expression refers to that output column. An aggregate
+//!   argument refers to the input column if there is only one table. Otherwise the output column
+//!   takes precedence.
+//! - In `HAVING` and `QUALIFY` DataFusion prefers the input column, unless the table is an unnamed
+//!   subquery (`resolve_aliases_to_exprs`). Such a subquery is given an alias if an aggregate or
+//!   window function would otherwise receive the output column.
+//! - DataFusion rejects `SELECT k, round(avg(v), 2) … ORDER BY 2`, where the position refers to an
+//!   unnamed expression over an aggregate. The position is replaced by the expression.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::ControlFlow;
@@ -18,36 +27,36 @@ use datafusion::sql::sqlparser::ast::{
     TableWithJoins, Value, VisitMut, VisitorMut, visit_expressions,
 };
 
-use super::using::name_of;
+use super::using::table_qualifier;
 
-/// Writes out which is meant.
-pub(crate) fn write_out(statement: &mut Statement, session: &SessionState) {
-    let _ = statement.visit(&mut Aliases { session, subqueries: 0 });
+/// Rewrites the statement so that shadowed names are unambiguous.
+pub(crate) fn resolve_shadowed_names(statement: &mut Statement, session: &SessionState) {
+    let _ = statement.visit(&mut AliasResolver { session, generated_aliases: 0 });
 }
 
-struct Aliases<'a> {
+struct AliasResolver<'a> {
     session: &'a SessionState,
-    /// Those that were given a name.
-    subqueries: usize,
+    /// Number of subquery aliases generated so far.
+    generated_aliases: usize,
 }
 
-impl VisitorMut for Aliases<'_> {
+impl VisitorMut for AliasResolver<'_> {
     type Break = ();
 
     fn post_visit_select(&mut self, select: &mut Select) -> ControlFlow<()> {
-        if (select.having.is_none() && select.qualify.is_none()) || !tables(&mut select.from).any(is_nameless) {
+        if (select.having.is_none() && select.qualify.is_none()) || !tables(&mut select.from).any(is_unnamed_subquery) {
             return ControlFlow::Continue(());
         }
-        let hiding = hiding(&select.projection, &mut select.from);
-        let mut may_be_the_tables = false;
+        let shadowing = shadowing_aliases(&select.projection, &mut select.from);
+        let mut may_be_input_column = false;
         for condition in [&mut select.having, &mut select.qualify].into_iter().flatten() {
-            names_in(condition, &|part| self.is_of_many_rows(part), |name, is_within| {
-                may_be_the_tables |= is_within && hiding.contains(name.value.as_str());
+            visit_identifiers(condition, &|expr| self.is_aggregate_or_window(expr), |name, is_in_call| {
+                may_be_input_column |= is_in_call && shadowing.contains(name.value.as_str());
                 None
             });
         }
-        if may_be_the_tables {
-            self.name_subqueries(&mut select.from);
+        if may_be_input_column {
+            self.alias_subqueries(&mut select.from);
         }
         ControlFlow::Continue(())
     }
@@ -55,23 +64,23 @@ impl VisitorMut for Aliases<'_> {
     fn post_visit_query(&mut self, query: &mut Query) -> ControlFlow<()> {
         let (SetExpr::Select(select), Some(order)) = (query.body.as_mut(), &mut query.order_by) else { return ControlFlow::Continue(()) };
         let OrderByKind::Expressions(keys) = &mut order.kind else { return ControlFlow::Continue(()) };
-        self.write_out_numbers(keys, &select.projection);
+        self.expand_positions(keys, &select.projection);
         if keys.iter().all(|key| matches!(key.expr, Expr::Identifier(_) | Expr::Value(_))) {
             return ControlFlow::Continue(());
         }
         let Select { projection, from, .. } = select.as_mut();
-        let aliases: HashSet<&str> = named(projection).map(|(_, alias)| alias.value.as_str()).collect();
-        let by_value: HashMap<&Expr, &Ident> = named(projection).collect();
-        let is_alias = |part: &Expr| matches!(part, Expr::Identifier(name) if aliases.contains(name.value.as_str()));
+        let aliases: HashSet<&str> = aliased_items(projection).map(|(_, alias)| alias.value.as_str()).collect();
+        let alias_by_expr: HashMap<&Expr, &Ident> = aliased_items(projection).collect();
+        let is_alias = |expr: &Expr| matches!(expr, Expr::Identifier(name) if aliases.contains(name.value.as_str()));
         let session = self.session;
-        let is_aggregate = |part: &Expr| matches!(part, Expr::Function(call) if is_aggregate(call, session));
-        for key in keys.iter_mut().filter(|key| !is_alias(&key.expr) && has(&key.expr, is_alias)) {
-            if let Some(alias) = by_value.get(&key.expr) {
+        let is_aggregate = |expr: &Expr| matches!(expr, Expr::Function(call) if is_aggregate(call, session));
+        for key in keys.iter_mut().filter(|key| !is_alias(&key.expr) && contains_expr(&key.expr, is_alias)) {
+            if let Some(alias) = alias_by_expr.get(&key.expr) {
                 key.expr = Expr::Identifier((*alias).clone());
                 continue;
             }
-            names_in(&mut key.expr, &is_aggregate, |name, is_within| {
-                let table = (is_within && aliases.contains(name.value.as_str())).then(|| self.only_table(from))??;
+            visit_identifiers(&mut key.expr, &is_aggregate, |name, is_in_call| {
+                let table = (is_in_call && aliases.contains(name.value.as_str())).then(|| self.single_table_qualifier(from))??;
                 Some(Expr::CompoundIdentifier(table.into_iter().chain([name.clone()]).collect()))
             });
         }
@@ -79,20 +88,22 @@ impl VisitorMut for Aliases<'_> {
     }
 }
 
-impl Aliases<'_> {
-    fn is_of_many_rows(&self, part: &Expr) -> bool {
-        matches!(part, Expr::Function(call) if call.over.is_some() || is_aggregate(call, self.session))
+impl AliasResolver<'_> {
+    fn is_aggregate_or_window(&self, expr: &Expr) -> bool {
+        matches!(expr, Expr::Function(call) if call.over.is_some() || is_aggregate(call, self.session))
     }
 
-    /// Each once, and none with a query in it: so a statement gets no more than twice as long. Nor one in which a name is an alias.
-    fn write_out_numbers(&self, keys: &mut [OrderByExpr], projection: &[SelectItem]) {
+    /// Replaces sort positions that refer to unnamed expressions over aggregates. Each expression
+    /// is copied at most once and never if it contains a subquery, so the statement at most doubles
+    /// in size. Expressions that mention an alias are skipped too.
+    fn expand_positions(&self, keys: &mut [OrderByExpr], projection: &[SelectItem]) {
         let is_one_column = |item: &&SelectItem| matches!(item, SelectItem::UnnamedExpr(_) | SelectItem::ExprWithAlias { .. });
         let mut columns: Vec<Option<&SelectItem>> = projection.iter().take_while(is_one_column).map(Some).collect();
-        let aliases: HashSet<&str> = named(projection).map(|(_, alias)| alias.value.as_str()).collect();
-        let is_aggregate = |part: &Expr| matches!(part, Expr::Function(call) if is_aggregate(call, self.session));
-        let is_in_the_way = |part: &Expr| match part {
+        let aliases: HashSet<&str> = aliased_items(projection).map(|(_, alias)| alias.value.as_str()).collect();
+        let is_aggregate = |expr: &Expr| matches!(expr, Expr::Function(call) if is_aggregate(call, self.session));
+        let prevents_copy = |expr: &Expr| match expr {
             Expr::Identifier(name) => aliases.contains(name.value.as_str()),
-            _ => matches!(part, Expr::Subquery(_) | Expr::InSubquery { .. } | Expr::Exists { .. }),
+            _ => matches!(expr, Expr::Subquery(_) | Expr::InSubquery { .. } | Expr::Exists { .. }),
         };
         for key in keys {
             if let Expr::Value(number) = &key.expr
@@ -100,31 +111,31 @@ impl Aliases<'_> {
                 && let Some(column) = number.parse::<usize>().ok().and_then(|number| columns.get_mut(number.checked_sub(1)?))
                 && let Some(SelectItem::UnnamedExpr(value)) = column.take()
                 && !is_aggregate(value)
-                && has(value, is_aggregate)
-                && !has(value, is_in_the_way)
+                && contains_expr(value, is_aggregate)
+                && !contains_expr(value, prevents_copy)
             {
                 key.expr = value.clone();
             }
         }
     }
 
-    fn name_subqueries(&mut self, from: &mut [TableWithJoins]) {
+    fn alias_subqueries(&mut self, from: &mut [TableWithJoins]) {
         for table in tables(from) {
             if let TableFactor::Derived { alias: alias @ None, .. } = table {
-                self.subqueries += 1;
-                let name = Ident::new(format!("unnamed_subquery_{}", self.subqueries));
+                self.generated_aliases += 1;
+                let name = Ident::new(format!("unnamed_subquery_{}", self.generated_aliases));
                 *alias = Some(TableAlias { explicit: true, name, columns: Vec::new(), at: None });
             }
         }
     }
 
-    /// What stands before its columns in their full names.
-    fn only_table(&mut self, from: &mut [TableWithJoins]) -> Option<Vec<Ident>> {
+    /// Returns the qualifier of the only table in `FROM`, generating an alias if needed.
+    fn single_table_qualifier(&mut self, from: &mut [TableWithJoins]) -> Option<Vec<Ident>> {
         if tables(from).count() != 1 {
             return None;
         }
-        self.name_subqueries(from);
-        name_of(&from[0].relation)?.0.iter().map(|part| part.as_ident().cloned()).collect()
+        self.alias_subqueries(from);
+        table_qualifier(&from[0].relation)?.0.iter().map(|expr| expr.as_ident().cloned()).collect()
     }
 }
 
@@ -134,27 +145,28 @@ fn is_aggregate(call: &Function, session: &SessionState) -> bool {
 }
 
 fn tables(from: &mut [TableWithJoins]) -> impl Iterator<Item = &mut TableFactor> {
-    from.iter_mut().flat_map(|listed| std::iter::once(&mut listed.relation).chain(listed.joins.iter_mut().map(|join| &mut join.relation)))
+    from.iter_mut().flat_map(|table| std::iter::once(&mut table.relation).chain(table.joins.iter_mut().map(|join| &mut join.relation)))
 }
 
-fn is_nameless(table: &mut TableFactor) -> bool {
+fn is_unnamed_subquery(table: &mut TableFactor) -> bool {
     matches!(table, TableFactor::Derived { alias: None, .. })
 }
 
-/// The columns of an answer that have a name of their own.
-fn named(projection: &[SelectItem]) -> impl Iterator<Item = (&Expr, &Ident)> {
+/// Returns the select items that have an explicit alias.
+fn aliased_items(projection: &[SelectItem]) -> impl Iterator<Item = (&Expr, &Ident)> {
     projection.iter().filter_map(|item| match item {
         SelectItem::ExprWithAlias { expr, alias } => Some((expr, alias)),
         _ => None,
     })
 }
 
-/// The aliases that are known to be the names of the tables' columns, too: the answer is made of such a column, or a subquery gives that name.
-fn hiding<'a>(projection: &'a [SelectItem], from: &mut [TableWithJoins]) -> HashSet<&'a str> {
+/// Returns the aliases known to shadow an input column, because the select list uses a column of
+/// that name or a subquery produces one.
+fn shadowing_aliases<'a>(projection: &'a [SelectItem], from: &mut [TableWithJoins]) -> HashSet<&'a str> {
     let mut columns = HashSet::new();
     for item in projection {
-        let _ = visit_expressions(item, |part| {
-            if let Expr::Identifier(name) = part {
+        let _ = visit_expressions(item, |expr| {
+            if let Expr::Identifier(name) = expr {
                 columns.insert(name.value.clone());
             }
             ControlFlow::<()>::Continue(())
@@ -162,59 +174,60 @@ fn hiding<'a>(projection: &'a [SelectItem], from: &mut [TableWithJoins]) -> Hash
     }
     for table in tables(from) {
         if let TableFactor::Derived { subquery, .. } = table
-            && let Some(within) = subquery.body.as_select()
+            && let Some(inner_select) = subquery.body.as_select()
         {
-            columns.extend(named(&within.projection).map(|(_, alias)| alias.value.clone()));
+            columns.extend(aliased_items(&inner_select.projection).map(|(_, alias)| alias.value.clone()));
         }
     }
-    named(projection).map(|(_, alias)| alias.value.as_str()).filter(|alias| columns.contains(*alias)).collect()
+    aliased_items(projection).map(|(_, alias)| alias.value.as_str()).filter(|alias| columns.contains(*alias)).collect()
 }
 
-fn has(expression: &Expr, is_it: impl Fn(&Expr) -> bool) -> bool {
-    visit_expressions(expression, |part| if is_it(part) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }).is_break()
+fn contains_expr(expression: &Expr, predicate: impl Fn(&Expr) -> bool) -> bool {
+    visit_expressions(expression, |expr| if predicate(expr) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }).is_break()
 }
 
-/// Calls `each` with the plain names of an expression, and whether one is within such a call; it may give what stands there instead.
-fn names_in(expression: &mut Expr, is_call: &dyn Fn(&Expr) -> bool, each: impl FnMut(&Ident, bool) -> Option<Expr>) {
-    let _ = expression.visit(&mut Names { is_call, each, calls: 0, others: 0 });
+/// Calls `callback` with each unqualified name in `expression` and whether it is inside a call
+/// matched by `is_call`. The callback may return a replacement.
+fn visit_identifiers(expression: &mut Expr, is_call: &dyn Fn(&Expr) -> bool, callback: impl FnMut(&Ident, bool) -> Option<Expr>) {
+    let _ = expression.visit(&mut IdentifierVisitor { is_call, callback, call_depth: 0, scope_depth: 0 });
 }
 
-struct Names<'a, F> {
+struct IdentifierVisitor<'a, F> {
     is_call: &'a dyn Fn(&Expr) -> bool,
-    each: F,
-    /// Such calls that it is in.
-    calls: usize,
-    /// Queries and lambdas that it is in: they have names of their own.
-    others: usize,
+    callback: F,
+    /// Number of enclosing calls matched by `is_call`.
+    call_depth: usize,
+    /// Number of enclosing subqueries and lambdas, which have their own scope.
+    scope_depth: usize,
 }
 
-impl<F: FnMut(&Ident, bool) -> Option<Expr>> VisitorMut for Names<'_, F> {
+impl<F: FnMut(&Ident, bool) -> Option<Expr>> VisitorMut for IdentifierVisitor<'_, F> {
     type Break = ();
 
     fn pre_visit_query(&mut self, _query: &mut Query) -> ControlFlow<()> {
-        self.others += 1;
+        self.scope_depth += 1;
         ControlFlow::Continue(())
     }
 
     fn post_visit_query(&mut self, _query: &mut Query) -> ControlFlow<()> {
-        self.others -= 1;
+        self.scope_depth -= 1;
         ControlFlow::Continue(())
     }
 
     fn pre_visit_expr(&mut self, expression: &mut Expr) -> ControlFlow<()> {
-        self.others += usize::from(matches!(expression, Expr::Lambda(_)));
-        self.calls += usize::from((self.is_call)(expression));
+        self.scope_depth += usize::from(matches!(expression, Expr::Lambda(_)));
+        self.call_depth += usize::from((self.is_call)(expression));
         ControlFlow::Continue(())
     }
 
     fn post_visit_expr(&mut self, expression: &mut Expr) -> ControlFlow<()> {
-        self.others -= usize::from(matches!(expression, Expr::Lambda(_)));
-        self.calls -= usize::from((self.is_call)(expression));
+        self.scope_depth -= usize::from(matches!(expression, Expr::Lambda(_)));
+        self.call_depth -= usize::from((self.is_call)(expression));
         if let Expr::Identifier(name) = expression
-            && self.others == 0
-            && let Some(instead) = (self.each)(name, self.calls > 0)
+            && self.scope_depth == 0
+            && let Some(replacement) = (self.callback)(name, self.call_depth > 0)
         {
-            *expression = instead;
+            *expression = replacement;
         }
         ControlFlow::Continue(())
     }

@@ -1,12 +1,15 @@
-//! Names that DataFusion takes for the wrong column, or does not find.
+//! Workarounds for names that DataFusion 55.2 resolves to the wrong column or fails to resolve. For
+//! example:
 //!
-//! | file | what is corrected |
+//! `SELECT * FROM (VALUES (1)) b(x) LEFT JOIN (VALUES (2)) a(x) USING (x)`
+//!
+//! Stock DataFusion returns NULL instead of 1.
+//!
+//! | Module | Problem |
 //! |---|---|
-//! | `using`, `natural` | columns that joins share |
-//! | `same_names` | two columns of one name in a subquery of each row |
-//! | `aliases` | a column of the answer that has the name of one of the table |
-//! | `named_casts` | `x` and `x::DOUBLE`, which it gives one name |
-//! | `wildcards` | `t.*` of a table that FROM names with its database |
+//! | `using`, `natural` | Join columns of `USING` and `NATURAL` |
+//! | `duplicate_columns` | Two columns with the same name in a correlated subquery |
+//! | `aliases` | Output aliases that shadow input columns |
 
 pub(crate) mod aliases;
 pub(crate) mod named_casts;

@@ -10,7 +10,7 @@ use datafusion::arrow::datatypes::{DECIMAL128_MAX_PRECISION, DataType, TimeUnit}
 use datafusion::common::{DataFusionError, SchemaError};
 use datafusion::sql::sqlparser::ast::{self, CastKind, Expr, Statement, Value, VisitMut, VisitorMut};
 
-use crate::corrections::call;
+use crate::corrections::function_call;
 
 /// Whether a statement was refused because two of its columns have one name.
 pub(crate) fn may_help(e: &DataFusionError) -> bool {
@@ -47,7 +47,7 @@ impl VisitorMut for Casts {
             _ => return ControlFlow::Continue(()),
         };
         if let Some(kind) = kind {
-            *expression = call("arrow_cast", [value.clone(), Expr::value(Value::SingleQuotedString(kind.to_string()))]);
+            *expression = function_call("arrow_cast", [value.clone(), Expr::value(Value::SingleQuotedString(kind.to_string()))]);
             self.found = true;
         }
         ControlFlow::Continue(())

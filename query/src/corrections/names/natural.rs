@@ -1,7 +1,14 @@
-//! A plain name in a subquery, of a column that its tables share by `NATURAL`.
+//! Rejects an unqualified `NATURAL` join column in a subquery when the outer query has a column
+//! with the same name.
 //!
-//! DataFusion finds two such columns, and takes the outer query's if that has one (datafusion-sql 55.2, `sql_identifier_to_expr`). Which columns are
-//! shared is only known once the plan is made. So the name cannot be written out as it is for [`USING`](super::using), and is refused then.
+//! DataFusion 55.2 finds the name ambiguous inside the subquery and falls back to the outer column
+//! (datafusion-sql, `sql_identifier_to_expr`):
+//!
+//! `WITH v(a) AS (VALUES (1), (2)) SELECT a FROM v WHERE EXISTS (SELECT 1 FROM v x NATURAL JOIN v y
+//! WHERE a = 2)`
+//!
+//! Stock DataFusion returns only 2 instead of both rows. The join columns are known only after
+//! planning, so the name cannot be qualified in the AST as it is for [`USING`](super::using).
 
 use std::collections::HashSet;
 use std::ops::ControlFlow;
@@ -15,102 +22,106 @@ use datafusion::sql::sqlparser::ast::{
 use crate::Result;
 use crate::error::Error;
 
-/// The plain names in subqueries that have such a join.
+/// The unqualified names used in subqueries that contain a `NATURAL` join.
 #[derive(Default)]
-pub(crate) struct PlainNames {
+pub(crate) struct NaturalJoinNames {
     names: Vec<Ident>,
-    /// Expressions and LATERAL tables that are being read: a query in one of them has another around it.
-    outer: usize,
-    /// Of each query and SELECT that is being read, whether it is such a one.
-    may_misread: Vec<bool>,
+    /// Number of enclosing expressions and `LATERAL` tables. A query inside one of them has an
+    /// outer query.
+    outer_depth: usize,
+    /// For each enclosing query and `SELECT`, whether it is a subquery with a `NATURAL` join.
+    affected_scopes: Vec<bool>,
 }
 
-impl PlainNames {
-    pub(crate) fn of(statement: &Statement) -> PlainNames {
-        let mut found = PlainNames::default();
-        let _ = statement.visit(&mut found); // Nothing breaks off.
-        found
+impl NaturalJoinNames {
+    pub(crate) fn collect(statement: &Statement) -> NaturalJoinNames {
+        let mut visitor = NaturalJoinNames::default();
+        let _ = statement.visit(&mut visitor); // The visitor never breaks.
+        visitor
     }
 
-    /// Refuses the statement's plan if one of them is shared, and is taken from an outer query.
+    /// Returns an error if one of the names is a join column but was resolved to an outer query.
     pub(crate) fn check(&self, plan: &LogicalPlan) -> Result<()> {
         if self.names.is_empty() {
             return Ok(());
         }
-        let mut misread = HashSet::new();
-        plan.apply_with_subqueries(|step| {
-            let LogicalPlan::Subquery(within) = step else { return Ok(TreeNodeRecursion::Continue) };
-            let shared: HashSet<String> = within.subquery.using_columns()?.into_iter().flatten().map(|column| column.name).collect();
-            within.subquery.apply_with_subqueries(|step| {
-                misread.extend(step.all_out_ref_exprs().into_iter().filter_map(|outer| match outer {
-                    Planned::OuterReferenceColumn(_, column) if shared.contains(&column.name) => Some(column.name),
+        let mut misresolved = HashSet::new();
+        plan.apply_with_subqueries(|plan_node| {
+            let LogicalPlan::Subquery(nested) = plan_node else { return Ok(TreeNodeRecursion::Continue) };
+            let join_columns: HashSet<String> = nested.subquery.using_columns()?.into_iter().flatten().map(|column| column.name).collect();
+            nested.subquery.apply_with_subqueries(|plan_node| {
+                misresolved.extend(plan_node.all_out_ref_exprs().into_iter().filter_map(|outer| match outer {
+                    Planned::OuterReferenceColumn(_, column) if join_columns.contains(&column.name) => Some(column.name),
                     _ => None,
                 }));
                 Ok(TreeNodeRecursion::Continue)
             })
         })?;
-        let Some(name) = self.names.iter().find(|name| misread.contains(&name.value)) else { return Ok(()) };
-        let x = &name.value;
+        let Some(name) = self.names.iter().find(|name| misresolved.contains(&name.value)) else { return Ok(()) };
+        let column_name = &name.value;
         Err(Error::sql_at(
-            format!("the tables of this NATURAL JOIN and the query around it have {x}: name its table, or write JOIN … USING ({x})"),
+            format!(
+                "ambiguous column {column_name}: both the NATURAL JOIN and the outer query have it; qualify it with a table name or use JOIN … USING ({column_name})"
+            ),
             name.span.start,
         ))
     }
 }
 
-impl Visitor for PlainNames {
+impl Visitor for NaturalJoinNames {
     type Break = ();
 
     fn pre_visit_query(&mut self, _query: &Query) -> ControlFlow<()> {
-        self.may_misread.push(false);
+        self.affected_scopes.push(false);
         ControlFlow::Continue(())
     }
 
     fn post_visit_query(&mut self, _query: &Query) -> ControlFlow<()> {
-        self.may_misread.pop();
+        self.affected_scopes.pop();
         ControlFlow::Continue(())
     }
 
     fn pre_visit_select(&mut self, select: &Select) -> ControlFlow<()> {
-        self.may_misread.push(self.outer > 0 && select.from.iter().any(is_natural));
+        self.affected_scopes.push(self.outer_depth > 0 && select.from.iter().any(is_natural));
         ControlFlow::Continue(())
     }
 
     fn post_visit_select(&mut self, _select: &Select) -> ControlFlow<()> {
-        self.may_misread.pop();
+        self.affected_scopes.pop();
         ControlFlow::Continue(())
     }
 
     fn pre_visit_table_factor(&mut self, table: &TableFactor) -> ControlFlow<()> {
-        self.outer += usize::from(matches!(table, TableFactor::Derived { lateral: true, .. }));
+        self.outer_depth += usize::from(matches!(table, TableFactor::Derived { lateral: true, .. }));
         ControlFlow::Continue(())
     }
 
     fn post_visit_table_factor(&mut self, table: &TableFactor) -> ControlFlow<()> {
-        self.outer -= usize::from(matches!(table, TableFactor::Derived { lateral: true, .. }));
+        self.outer_depth -= usize::from(matches!(table, TableFactor::Derived { lateral: true, .. }));
         ControlFlow::Continue(())
     }
 
-    fn pre_visit_expr(&mut self, part: &Expr) -> ControlFlow<()> {
-        self.outer += 1;
-        if let (Expr::Identifier(name), Some(true)) = (part, self.may_misread.last()) {
+    fn pre_visit_expr(&mut self, expr: &Expr) -> ControlFlow<()> {
+        self.outer_depth += 1;
+        if let (Expr::Identifier(name), Some(true)) = (expr, self.affected_scopes.last()) {
             self.names.push(name.clone());
         }
         ControlFlow::Continue(())
     }
 
     fn post_visit_expr(&mut self, _part: &Expr) -> ControlFlow<()> {
-        self.outer -= 1;
+        self.outer_depth -= 1;
         ControlFlow::Continue(())
     }
 }
 
 fn is_natural(tables: &TableWithJoins) -> bool {
     use JoinOperator::{Inner, Join, Left, LeftOuter};
-    let within = |table: &TableFactor| matches!(table, TableFactor::NestedJoin { table_with_joins, .. } if is_natural(table_with_joins));
-    within(&tables.relation)
+    let is_nested_natural =
+        |table: &TableFactor| matches!(table, TableFactor::NestedJoin { table_with_joins, .. } if is_natural(table_with_joins));
+    is_nested_natural(&tables.relation)
         || tables.joins.iter().any(|join| {
-            within(&join.relation)
-                || matches!(&join.join_operator, Join(by) | Inner(by) | Left(by) | LeftOuter(by) if *by == JoinConstraint::Natural)
+            is_nested_natural(&join.relation)
+                || matches!(&join.join_operator, Join(constraint) | Inner(constraint) | Left(constraint) | LeftOuter(constraint) if *constraint == JoinConstraint::Natural)
         })
 }

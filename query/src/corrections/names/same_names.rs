@@ -1,16 +1,25 @@
-//! Two columns of one name in a subquery that depends on the rows around it: `EXISTS (SELECT 1 FROM car c JOIN tv t ON … WHERE t.room = p.room
-//! AND c.room = p.room + 6)`.
+//! Makes the decorrelation of subqueries safe against name collisions and regrouping.
 //!
-//! DataFusion makes a join of it. What is compared with the rows around goes up there, where the subquery is one table and either column is its
-//! `room` (datafusion-optimizer 55.2, `PullUpCorrelatedExpr`). So before that they get names of their own. In a subquery within the one that
-//! becomes a table they cannot: there such a statement is refused. Nor does DataFusion bring a column up through one that has a name.
+//! DataFusion 55.2 turns a correlated subquery into a join and pulls the correlated columns up to
+//! it. There the subquery is a single relation, so two columns with the same name become one
+//! (datafusion-optimizer, `PullUpCorrelatedExpr`):
 //!
-//! An aggregate above it gets a group for each value of what goes up, so that each row around finds its own. DataFusion sends up the column
-//! also where something made of it is compared: of `WHERE t.time::date = p.time::date` each instant of the day would answer. So what is
-//! compared by `=` gets a name as a whole, and other comparisons below an aggregate are refused.
+//! `WITH t(x) AS (VALUES (1), (2)) SELECT x FROM t p WHERE EXISTS (SELECT 1 FROM t a, t b WHERE a.x
+//! = p.x AND b.x = p.x + 1)`
 //!
-//! What goes up passes a window function, too, which would then see the rows for all rows around it: that is refused, unless its
-//! PARTITION BY keeps them apart.
+//! Stock DataFusion returns no rows instead of 1. Here the columns get unique aliases first. That
+//! is not possible inside a nested subquery, so such statements are rejected. DataFusion also
+//! cannot pull a column up through an aliased subquery, which is therefore replaced by a
+//! projection.
+//!
+//! An aggregate above the correlated predicate is grouped by the pulled-up values, so that each
+//! outer row finds its own group. DataFusion pulls up the bare column even when an expression over
+//! it is compared: `WHERE t.time::date = p.time::date` would yield one group per timestamp. The
+//! whole operand of `=` is therefore aliased, and other comparisons below an aggregate are
+//! rejected.
+//!
+//! Predicates are also pulled up past window functions, which would then see the rows for all outer
+//! rows at once. This is rejected unless `PARTITION BY` separates them.
 
 use std::sync::Arc;
 
@@ -24,30 +33,35 @@ use datafusion::logical_expr::{
 use datafusion::optimizer::OptimizerConfig;
 
 use crate::corrections::orders::opaque;
-use crate::corrections::plans::Rule;
-use crate::corrections::subqueries::row_of_nothing::{self, Use};
+use crate::corrections::plans::LogicalRule;
+use crate::corrections::subqueries::row_of_nothing::{self, SubqueryUsage};
 
-/// What such a column is called, with a number; names that are written have no control character.
-const OWN: &str = "\u{1}own";
+/// Prefix of the generated aliases. The control character keeps them distinct from user-written
+/// names.
+const ALIAS_PREFIX: &str = "\u{1}correlated";
 
-/// For the rule that makes joins of `EXISTS` and `IN`.
-pub(crate) fn predicates(rule: &Rule, plan: LogicalPlan, config: &dyn OptimizerConfig) -> Result<Transformed<LogicalPlan>> {
+/// Wraps `decorrelate_predicate_subquery`, the rule that turns `EXISTS` and `IN` into joins.
+pub(crate) fn decorrelate_predicates(
+    rule: &LogicalRule,
+    plan: LogicalPlan,
+    config: &dyn OptimizerConfig,
+) -> Result<Transformed<LogicalPlan>> {
     let mut has_subqueries = false;
-    // The rule goes into subqueries by itself, and would come to them first.
-    let within = plan.map_subqueries(|subquery| {
+    // Rewrite nested subqueries first, because the rule descends into them on its own.
+    let rewritten = plan.map_subqueries(|subquery| {
         has_subqueries = true;
-        subquery.transform_down(|step| predicates(rule, step, config))
+        subquery.transform_down(|plan_node| decorrelate_predicates(rule, plan_node, config))
     })?;
-    match within.data {
+    match rewritten.data {
         LogicalPlan::Filter(mut filter) if has_subqueries => {
-            let predicate = filter.predicate.transform_down(|mut part| {
-                let (Expr::Exists(Exists { subquery, .. }) | Expr::InSubquery(InSubquery { subquery, .. })) = &mut part else {
-                    return Ok(Transformed::no(part));
+            let predicate = filter.predicate.transform_down(|mut expr| {
+                let (Expr::Exists(Exists { subquery, .. }) | Expr::InSubquery(InSubquery { subquery, .. })) = &mut expr else {
+                    return Ok(Transformed::no(expr));
                 };
-                row_of_nothing::check(&subquery.subquery, Use::Predicate)?;
-                // How often a row comes does not matter here, so DISTINCT may have more groups.
-                let is_changed = give_own_names(subquery, |aggregate| !aggregate.aggr_expr.is_empty(), config)?;
-                Ok(Transformed::new_transformed(part, is_changed))
+                row_of_nothing::ensure_no_count_bug(&subquery.subquery, SubqueryUsage::Predicate)?;
+                // Duplicate rows do not matter here, so a `DISTINCT` may get additional groups.
+                let is_changed = alias_correlated_columns(subquery, |aggregate| !aggregate.aggr_expr.is_empty(), config)?;
+                Ok(Transformed::new_transformed(expr, is_changed))
             })?;
             filter.predicate = predicate.data;
             rule.rewrite(LogicalPlan::Filter(filter), config)
@@ -56,49 +70,56 @@ pub(crate) fn predicates(rule: &Rule, plan: LogicalPlan, config: &dyn OptimizerC
     }
 }
 
-/// For the rule that makes joins of subqueries that stand for one value.
-pub(crate) fn values(rule: &Rule, plan: LogicalPlan, config: &dyn OptimizerConfig) -> Result<Transformed<LogicalPlan>> {
-    let plan = plan.map_subqueries(|mut part| {
-        let LogicalPlan::Subquery(subquery) = &mut part else { return Ok(Transformed::no(part)) };
-        row_of_nothing::check(&subquery.subquery, Use::Values)?;
-        let has_several_values = splits_groups(&subquery.subquery, groups_by_more);
-        let is_changed = give_own_names(subquery, |_| true, config)?;
+/// Wraps `scalar_subquery_to_join`.
+pub(crate) fn decorrelate_scalar(rule: &LogicalRule, plan: LogicalPlan, config: &dyn OptimizerConfig) -> Result<Transformed<LogicalPlan>> {
+    let plan = plan.map_subqueries(|mut expr| {
+        let LogicalPlan::Subquery(subquery) = &mut expr else { return Ok(Transformed::no(expr)) };
+        row_of_nothing::ensure_no_count_bug(&subquery.subquery, SubqueryUsage::Scalar)?;
+        let has_several_values = splits_groups(&subquery.subquery, has_uncorrelated_group_key);
+        let is_changed = alias_correlated_columns(subquery, |_| true, config)?;
         if has_several_values {
             return plan_err!(
-                "a subquery that stands for one value has in GROUP BY and DISTINCT only what it compares with the rows around it: leave \
-                 out the rest"
+                "a correlated scalar subquery can use GROUP BY or DISTINCT only on expressions that it compares with the outer query; remove the others"
             );
         }
-        Ok(Transformed::new_transformed(part, is_changed))
+        Ok(Transformed::new_transformed(expr, is_changed))
     })?;
     rule.rewrite(plan.data, config)
 }
 
-/// For the rule that makes joins of `LATERAL`.
-pub(crate) fn lateral(rule: &Rule, mut plan: LogicalPlan, config: &dyn OptimizerConfig) -> Result<Transformed<LogicalPlan>> {
+/// Wraps `decorrelate_lateral_join`.
+pub(crate) fn decorrelate_lateral(
+    rule: &LogicalRule,
+    mut plan: LogicalPlan,
+    config: &dyn OptimizerConfig,
+) -> Result<Transformed<LogicalPlan>> {
     let LogicalPlan::Join(join) = &mut plan else { return rule.rewrite(plan, config) };
-    let shown = join.schema.clone();
-    if let Some(subquery) = lateral_of(&mut join.right) {
-        row_of_nothing::check(&subquery.subquery, if join.join_type == JoinType::Left { Use::Values } else { Use::Rows })?;
-        give_own_names(subquery, |_| true, config)?;
-        // What USING compares is kept apart from other conditions, where the rule does not look (datafusion-optimizer 55.2).
+    let output_schema = join.schema.clone();
+    if let Some(subquery) = as_lateral_subquery(&mut join.right) {
+        row_of_nothing::ensure_no_count_bug(
+            &subquery.subquery,
+            if join.join_type == JoinType::Left { SubqueryUsage::Scalar } else { SubqueryUsage::InnerLateral },
+        )?;
+        alias_correlated_columns(subquery, |_| true, config)?;
+        // `USING` keys are stored in `on`, which the rule ignores (datafusion-optimizer 55.2).
         if !subquery.outer_ref_columns.is_empty() {
-            let compared = join.on.drain(..).map(|(left, right)| left.eq(right));
-            join.filter = conjunction(compared.chain(join.filter.take()));
+            let equalities = join.on.drain(..).map(|(left, right)| left.eq(right));
+            join.filter = conjunction(equalities.chain(join.filter.take()));
         }
     }
-    // What went up for the join goes no further.
-    rule.rewrite(plan, config)?.map_data(|joined| match joined.schema().fields().len() > shown.fields().len() {
-        true => Projection::try_new(shown.columns().into_iter().map(Expr::Column).collect(), Arc::new(joined)).map(LogicalPlan::Projection),
+    // Project away the columns that were pulled up for the join.
+    rule.rewrite(plan, config)?.map_data(|joined| match joined.schema().fields().len() > output_schema.fields().len() {
+        true => Projection::try_new(output_schema.columns().into_iter().map(Expr::Column).collect(), Arc::new(joined))
+            .map(LogicalPlan::Projection),
         false => Ok(joined),
     })
 }
 
-/// The subquery, where the right side of a join is a `LATERAL`.
-pub(crate) fn lateral_of(right: &mut Arc<LogicalPlan>) -> Option<&mut Subquery> {
+/// Returns the subquery if the right side of a join is `LATERAL`.
+pub(crate) fn as_lateral_subquery(right: &mut Arc<LogicalPlan>) -> Option<&mut Subquery> {
     match Arc::make_mut(right) {
         LogicalPlan::Subquery(subquery) => Some(subquery),
-        LogicalPlan::SubqueryAlias(named) => match Arc::make_mut(&mut named.input) {
+        LogicalPlan::SubqueryAlias(alias) => match Arc::make_mut(&mut alias.input) {
             LogicalPlan::Subquery(subquery) => Some(subquery),
             _ => None,
         },
@@ -106,187 +127,195 @@ pub(crate) fn lateral_of(right: &mut Arc<LogicalPlan>) -> Option<&mut Subquery> 
     }
 }
 
-/// Whether that was needed, be it for one of the aggregates that `matter`.
-fn give_own_names(subquery: &mut Subquery, matter: fn(&Aggregate) -> bool, config: &dyn OptimizerConfig) -> Result<bool> {
-    let opened = with_open_tables(subquery.subquery.as_ref().clone())?;
-    if !opened.transformed && mixed_up(&opened.data)?.is_none() && !splits_groups(&opened.data, matter) {
+/// Gives the correlated columns unique aliases if names would collide or an aggregate selected by
+/// `is_relevant` would be regrouped. Returns whether the subquery changed.
+fn alias_correlated_columns(subquery: &mut Subquery, is_relevant: fn(&Aggregate) -> bool, config: &dyn OptimizerConfig) -> Result<bool> {
+    let inlined = inline_subquery_aliases(subquery.subquery.as_ref().clone())?;
+    if !inlined.transformed && find_name_collision(&inlined.data)?.is_none() && !splits_groups(&inlined.data, is_relevant) {
         return Ok(false);
     }
-    let plan = opened.data.transform_down(|step| match step {
-        LogicalPlan::Filter(filter) if filter.predicate.contains_outer() => with_own_names(filter, config).map(Transformed::yes),
-        _ if takes_more_columns(&step) => Ok(Transformed::no(step)),
-        _ => Ok(Transformed::new(step, false, TreeNodeRecursion::Jump)),
+    let plan = inlined.data.transform_down(|plan_node| match plan_node {
+        LogicalPlan::Filter(filter) if filter.predicate.contains_outer() => alias_filter_operands(filter, config).map(Transformed::yes),
+        _ if accepts_pulled_up_columns(&plan_node) => Ok(Transformed::no(plan_node)),
+        _ => Ok(Transformed::new(plan_node, false, TreeNodeRecursion::Jump)),
     })?;
-    if let Some(name) = mixed_up(&plan.data)? {
+    if let Some(name) = find_name_collision(&plan.data)? {
         return plan_err!(
-            "a subquery that depends on the rows around it has two columns called {name}: compare them with those rows in its own WHERE, \
-             not in that of a subquery within"
+            "correlated subquery has two columns named {name}; compare them with the outer query in the subquery's own WHERE clause, not in a nested subquery"
         );
     }
-    if splits_groups(&plan.data, matter) {
+    if splits_groups(&plan.data, is_relevant) {
         return plan_err!(
-            "a subquery with an aggregate, GROUP BY or DISTINCT compares with the rows around it by = alone, and in its own WHERE: for \
-             all else join its tables, and group the rows of the join"
+            "a correlated subquery with an aggregate, GROUP BY or DISTINCT can refer to the outer query only with = in its own WHERE clause; otherwise join the tables and group the result"
         );
     }
     subquery.subquery = Arc::new(plan.data);
     Ok(true)
 }
 
-/// Whether a step gets the columns that go up through it: those of all others stay as they are.
-fn takes_more_columns(step: &LogicalPlan) -> bool {
+/// Returns whether decorrelation adds pulled-up columns to this node's output. Other nodes keep
+/// their schema.
+fn accepts_pulled_up_columns(plan_node: &LogicalPlan) -> bool {
     use LogicalPlan::{Aggregate, Distinct, Filter, Limit, Projection, Sort};
-    matches!(step, Projection(_) | Aggregate(_) | Filter(_) | Sort(_) | Limit(_) | Distinct(_))
+    matches!(plan_node, Projection(_) | Aggregate(_) | Filter(_) | Sort(_) | Limit(_) | Distinct(_))
 }
 
-/// A subquery with a name becomes a projection that gives its columns that name, where it compares one that it does not show.
-fn with_open_tables(step: LogicalPlan) -> Result<Transformed<LogicalPlan>> {
-    if !takes_more_columns(&step) && !matches!(step, LogicalPlan::SubqueryAlias(_)) {
-        return Ok(Transformed::no(step));
+/// Replaces a subquery alias by an equivalent projection if the subquery is correlated on a column
+/// that it does not output.
+fn inline_subquery_aliases(plan_node: LogicalPlan) -> Result<Transformed<LogicalPlan>> {
+    if !accepts_pulled_up_columns(&plan_node) && !matches!(plan_node, LogicalPlan::SubqueryAlias(_)) {
+        return Ok(Transformed::no(plan_node));
     }
-    step.map_children(with_open_tables)?.transform_data(|step| {
-        let LogicalPlan::SubqueryAlias(table) = &step else { return Ok(Transformed::no(step)) };
-        if going_up(&table.input, &mut None)?.iter().all(|column| table.input.schema().has_column(column)) {
-            return Ok(Transformed::no(step));
+    plan_node.map_children(inline_subquery_aliases)?.transform_data(|plan_node| {
+        let LogicalPlan::SubqueryAlias(table) = &plan_node else { return Ok(Transformed::no(plan_node)) };
+        if pulled_up_columns(&table.input, &mut None)?.iter().all(|column| table.input.schema().has_column(column)) {
+            return Ok(Transformed::no(plan_node));
         }
         let columns = table.input.schema().columns().into_iter().zip(table.schema.columns());
-        let named = columns.map(|(within, shown)| Expr::Column(within).alias_qualified(shown.relation, shown.name));
-        Ok(Transformed::yes(LogicalPlan::Projection(Projection::try_new(named.collect(), table.input.clone())?)))
+        let aliased = columns
+            .map(|(input_column, output_column)| Expr::Column(input_column).alias_qualified(output_column.relation, output_column.name));
+        Ok(Transformed::yes(LogicalPlan::Projection(Projection::try_new(aliased.collect(), table.input.clone())?)))
     })
 }
 
-/// The filter, and below it what it compares with the rows around, once more: one side of `=` as a whole, else the columns. Its other terms
-/// go below that, so that nothing is computed for rows that they leave out.
-fn with_own_names(filter: Filter, config: &dyn OptimizerConfig) -> Result<LogicalPlan> {
+/// Inserts a projection below the filter that aliases the inner operands of its correlated terms:
+/// the whole operand for `=`, otherwise each column. Uncorrelated terms move below the projection,
+/// so that nothing is computed for the rows they exclude.
+fn alias_filter_operands(filter: Filter, config: &dyn OptimizerConfig) -> Result<LogicalPlan> {
     let mut columns: Vec<Expr> = filter.input.schema().columns().into_iter().map(Expr::Column).collect();
-    let (around, within): (Vec<Expr>, Vec<Expr>) =
+    let (correlated, uncorrelated): (Vec<Expr>, Vec<Expr>) =
         split_conjunction_owned(filter.predicate).into_iter().partition(|term| term.contains_outer());
-    let input = match conjunction(within) {
-        Some(within) => Arc::new(LogicalPlan::Filter(Filter::try_new(within, filter.input)?)),
+    let input = match conjunction(uncorrelated) {
+        Some(uncorrelated) => Arc::new(LogicalPlan::Filter(Filter::try_new(uncorrelated, filter.input)?)),
         None => filter.input,
     };
-    let mut named = |part: Expr| {
-        let name = config.alias_generator().next(OWN);
-        columns.push(part.alias(&name));
+    let mut add_alias = |expr: Expr| {
+        let name = config.alias_generator().next(ALIAS_PREFIX);
+        columns.push(expr.alias(&name));
         Expr::Column(Column::from_name(name))
     };
-    let mut terms = Vec::with_capacity(around.len());
-    for term in around {
-        let sides = equated(&term).map(|(own, other)| (own.clone(), other.clone()));
+    let mut terms = Vec::with_capacity(correlated.len());
+    for term in correlated {
+        let sides = as_correlated_equality(&term).map(|(inner_expr, other)| (inner_expr.clone(), other.clone()));
         terms.push(match sides {
-            Some((own, other)) => named(own).eq(other),
-            // It is about the rows around alone.
-            None if !term.any_column_refs() => named(lit(true)).eq(term),
+            Some((inner_expr, other)) => add_alias(inner_expr).eq(other),
+            // The term refers only to the outer query.
+            None if !term.any_column_refs() => add_alias(lit(true)).eq(term),
             None => {
-                let renamed = term.transform(|part| match part {
-                    Expr::Column(_) => Ok(Transformed::yes(named(part))),
-                    _ => Ok(Transformed::no(part)),
+                let renamed = term.transform(|expr| match expr {
+                    Expr::Column(_) => Ok(Transformed::yes(add_alias(expr))),
+                    _ => Ok(Transformed::no(expr)),
                 })?;
                 renamed.data
             }
         });
     }
     let below = LogicalPlan::Projection(Projection::try_new(columns, input)?);
-    let predicate = conjunction(terms).expect("the filter has a term about the rows around");
+    let predicate = conjunction(terms).expect("the filter has a correlated term");
     Ok(LogicalPlan::Filter(Filter::try_new(predicate, Arc::new(below))?))
 }
 
-/// The sides of `own = other`, whichever comes first, where only the other is of the rows around.
-pub(crate) fn equated(term: &Expr) -> Option<(&Expr, &Expr)> {
+/// Returns `(inner, outer)` if `term` is an equality, in either order, between an expression
+/// without outer references and one without inner columns.
+pub(crate) fn as_correlated_equality(term: &Expr) -> Option<(&Expr, &Expr)> {
     let Expr::BinaryExpr(BinaryExpr { left, op: Operator::Eq, right }) = term else { return None };
-    let are_apart = |own: &Expr, other: &Expr| !own.contains_outer() && !other.any_column_refs();
+    let are_separated = |inner_expr: &Expr, other: &Expr| !inner_expr.contains_outer() && !other.any_column_refs();
     let (left, right) = (left.as_ref(), right.as_ref());
-    if are_apart(left, right) { Some((left, right)) } else { are_apart(right, left).then_some((right, left)) }
+    if are_separated(left, right) { Some((left, right)) } else { are_separated(right, left).then_some((right, left)) }
 }
 
-/// Whether one of the aggregates that `matter` would have several groups for one row around it, or become no join at all.
-fn splits_groups(step: &LogicalPlan, matter: fn(&Aggregate) -> bool) -> bool {
-    let is_split = match step {
-        // What a LATERAL compares is for its own join.
+/// Returns whether an aggregate selected by `is_relevant` would produce several groups per outer
+/// row, or could not be decorrelated at all.
+fn splits_groups(plan_node: &LogicalPlan, is_relevant: fn(&Aggregate) -> bool) -> bool {
+    let is_split = match plan_node {
+        // The correlated terms of a `LATERAL` belong to its own join.
         LogicalPlan::Subquery(_) => return false,
-        LogicalPlan::Aggregate(aggregate) if matter(aggregate) => {
-            let terms = comparisons(&aggregate.input);
-            terms.into_iter().any(|(term, schema)| !finds_one_value(term, schema) && !groups_by_all_of(aggregate, term))
+        LogicalPlan::Aggregate(aggregate) if is_relevant(aggregate) => {
+            let terms = correlated_terms(&aggregate.input);
+            terms.into_iter().any(|(term, schema)| !matches_single_value(term, schema) && !groups_by_term_columns(aggregate, term))
         }
         _ => false,
     };
-    is_split || step.inputs().into_iter().any(|input| splits_groups(input, matter))
+    is_split || plan_node.inputs().into_iter().any(|input| splits_groups(input, is_relevant))
 }
 
-/// The terms about the rows around, each with the columns that it is over.
-pub(crate) fn comparisons(step: &LogicalPlan) -> Vec<(&Expr, &DFSchema)> {
-    if matches!(step, LogicalPlan::Subquery(_)) {
+/// Returns the correlated filter terms at or below a node, each with its input schema.
+pub(crate) fn correlated_terms(plan_node: &LogicalPlan) -> Vec<(&Expr, &DFSchema)> {
+    if matches!(plan_node, LogicalPlan::Subquery(_)) {
         return Vec::new();
     }
-    let mut found: Vec<(&Expr, &DFSchema)> = step.inputs().into_iter().flat_map(comparisons).collect();
-    if let LogicalPlan::Filter(filter) = step {
+    let mut result: Vec<(&Expr, &DFSchema)> = plan_node.inputs().into_iter().flat_map(correlated_terms).collect();
+    if let LogicalPlan::Filter(filter) = plan_node {
         let schema: &DFSchema = filter.input.schema();
         let terms = split_conjunction(&filter.predicate).into_iter().filter(|term| term.contains_outer());
-        found.extend(terms.map(|term| (term, schema)));
+        result.extend(terms.map(|term| (term, schema)));
     }
-    found
+    result
 }
 
-/// Whether a term is true for no more than one value of a column, whatever row is around.
-fn finds_one_value(term: &Expr, schema: &DFSchema) -> bool {
-    match equated(term) {
+/// Returns whether, for any outer row, `term` holds for at most one value of the inner column.
+fn matches_single_value(term: &Expr, schema: &DFSchema) -> bool {
+    match as_correlated_equality(term) {
         Some((Expr::Column(_), _)) => true,
         Some((Expr::Cast(Cast { expr, field }), _)) => {
             let is_column = matches!(**expr, Expr::Column(_));
-            is_column && expr.get_type(schema).is_ok_and(|from| opaque::keeps_apart(&from, field.data_type()))
+            is_column && expr.get_type(schema).is_ok_and(|from| opaque::is_injective_cast(&from, field.data_type()))
         }
         _ => false,
     }
 }
 
-/// Whether a DISTINCT, or a GROUP BY without functions, has all columns of a term already: they add no groups.
-fn groups_by_all_of(aggregate: &Aggregate, term: &Expr) -> bool {
-    let is_grouped = |column: &Column| aggregate.group_expr.iter().any(|group| matches!(group, Expr::Column(own) if own == column));
+/// Returns whether a `DISTINCT`, or a `GROUP BY` without aggregate functions, already groups by all
+/// columns of `term`. Pulling them up then adds no groups.
+fn groups_by_term_columns(aggregate: &Aggregate, term: &Expr) -> bool {
+    let is_grouped =
+        |column: &Column| aggregate.group_expr.iter().any(|group| matches!(group, Expr::Column(inner_expr) if inner_expr == column));
     aggregate.aggr_expr.is_empty() && term.column_refs().into_iter().all(is_grouped)
 }
 
-/// Whether an aggregate groups by something that is not compared with the rows around as it stands.
-fn groups_by_more(aggregate: &Aggregate) -> bool {
-    let terms = comparisons(&aggregate.input);
-    let is_compared = |group: &Expr| terms.iter().any(|(term, _)| equated(term).is_some_and(|(own, _)| own == group));
+/// Returns whether an aggregate has a group key that is not directly equated with the outer query.
+fn has_uncorrelated_group_key(aggregate: &Aggregate) -> bool {
+    let terms = correlated_terms(&aggregate.input);
+    let is_compared =
+        |group: &Expr| terms.iter().any(|(term, _)| as_correlated_equality(term).is_some_and(|(inner_expr, _)| inner_expr == group));
     !aggregate.group_expr.iter().all(is_compared)
 }
 
-/// A name that would be that of two columns.
-fn mixed_up(subquery: &LogicalPlan) -> Result<Option<String>> {
+/// Returns a name that two columns would share after decorrelation.
+fn find_name_collision(subquery: &LogicalPlan) -> Result<Option<String>> {
     let mut name = None;
-    let columns = going_up(subquery, &mut name)?;
-    Ok(name.or_else(|| same_name(&columns, subquery, |a, b| a != b)))
+    let columns = pulled_up_columns(subquery, &mut name)?;
+    Ok(name.or_else(|| find_shared_name(&columns, subquery, |a, b| a != b)))
 }
 
-/// The columns that go up from a step; `mixed_up` is a name that two of them had below it.
-fn going_up(step: &LogicalPlan, mixed_up: &mut Option<String>) -> Result<Vec<Column>> {
+/// Returns the columns that decorrelation pulls up out of a node. Sets `collision` to the first
+/// conflicting name found at or below it.
+fn pulled_up_columns(plan_node: &LogicalPlan, collision: &mut Option<String>) -> Result<Vec<Column>> {
     let mut columns = Vec::new();
-    // Those of a LATERAL go up to its own join.
-    if matches!(step, LogicalPlan::Subquery(_)) {
+    // The columns of a `LATERAL` are pulled up only to its own join.
+    if matches!(plan_node, LogicalPlan::Subquery(_)) {
         return Ok(columns);
     }
-    for input in step.inputs() {
-        columns.extend(going_up(input, mixed_up)?);
+    for input in plan_node.inputs() {
+        columns.extend(pulled_up_columns(input, collision)?);
     }
-    match step {
+    match plan_node {
         LogicalPlan::Filter(filter) => {
             let terms = split_conjunction(&filter.predicate).into_iter().filter(|term| term.contains_outer());
             columns.extend(terms.flat_map(Expr::column_refs).cloned());
         }
         LogicalPlan::Projection(_) | LogicalPlan::Aggregate(_) => {
-            // Beside `x` there can be no `a.x`.
-            let is_either = |a: &Column, b: &Column| a.relation.is_none() != b.relation.is_none();
-            *mixed_up = mixed_up.take().or_else(|| same_name(&columns, step, is_either));
+            // A schema cannot contain both `x` and `a.x`.
+            let differs_in_qualification = |a: &Column, b: &Column| a.relation.is_none() != b.relation.is_none();
+            *collision = collision.take().or_else(|| find_shared_name(&columns, plan_node, differs_in_qualification));
         }
         LogicalPlan::SubqueryAlias(table) => {
-            *mixed_up = mixed_up.take().or_else(|| same_name(&columns, &table.input, |a, b| a != b));
+            *collision = collision.take().or_else(|| find_shared_name(&columns, &table.input, |a, b| a != b));
             columns.iter_mut().for_each(|column| column.relation = Some(table.alias.clone()));
         }
-        LogicalPlan::Window(window) if !columns.iter().all(|column| sees_one_value(window, column)) => {
+        LogicalPlan::Window(window) if !columns.iter().all(|column| partitions_by(window, column)) => {
             return plan_err!(
-                "a window function in a subquery cannot come after the comparison with the rows around it: give it a PARTITION BY with all \
-                 columns that are compared"
+                "a window function cannot be applied after the correlated predicate of a subquery; add all correlated columns to its PARTITION BY"
             );
         }
         _ => {}
@@ -294,19 +323,21 @@ fn going_up(step: &LogicalPlan, mixed_up: &mut Option<String>) -> Result<Vec<Col
     Ok(columns)
 }
 
-/// Whether rows that a window function sees together have one value of the column: a comparison of it lets all of them through, or none.
-fn sees_one_value(window: &Window, column: &Column) -> bool {
+/// Returns whether every window function partitions by `column`, so that a predicate on it keeps or
+/// removes whole partitions.
+fn partitions_by(window: &Window, column: &Column) -> bool {
     let key = Expr::Column(column.clone());
-    let mixes = |part: &Expr| matches!(part, Expr::WindowFunction(call) if !call.params.partition_by.contains(&key));
-    !window.window_expr.iter().any(|function| function.exists(|part| Ok(mixes(part))).unwrap_or(true))
+    let omits_key = |expr: &Expr| matches!(expr, Expr::WindowFunction(call) if !call.params.partition_by.contains(&key));
+    !window.window_expr.iter().any(|function| function.exists(|expr| Ok(omits_key(expr))).unwrap_or(true))
 }
 
-/// A name that one of these columns has in common with another, or with a column of the table that they are to be in, where these `differ`.
-fn same_name(columns: &[Column], table: &LogicalPlan, differ: impl Fn(&Column, &Column) -> bool) -> Option<String> {
+/// Returns a name that one of `columns` shares with another of them or with a column of `table`,
+/// counting only pairs for which `conflicts` holds.
+fn find_shared_name(columns: &[Column], table: &LogicalPlan, conflicts: impl Fn(&Column, &Column) -> bool) -> Option<String> {
     if columns.is_empty() {
         return None;
     }
     let others = table.schema().columns();
-    let is_shared = |&column: &&Column| others.iter().chain(columns).any(|other| other.name == column.name && differ(other, column));
+    let is_shared = |&column: &&Column| others.iter().chain(columns).any(|other| other.name == column.name && conflicts(other, column));
     columns.iter().find(is_shared).map(|column| column.name.clone())
 }

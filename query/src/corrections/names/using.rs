@@ -1,9 +1,18 @@
-//! Columns that joins share by `USING` or `NATURAL`, where DataFusion takes them from the side without a row.
+//! Resolves the join columns of `USING` and `NATURAL` joins.
 //!
-//! DataFusion does not know a plain `x` in WHERE, and of more than two tables it knows none anywhere; in a subquery it takes the outer query's. Where all share it by INNER or LEFT
-//! JOIN, the first one's is written out. `*` has each once: DataFusion takes that of the table whose name comes first in the alphabet. So
-//! `*` is written out before it sees it, as `a.*, b.* EXCLUDE (x)`. For a plain `x` it takes the left side's: after RIGHT and FULL that may
-//! be NULL, so it is refused.
+//! When DataFusion 55.2 expands `*`, it takes each join column from the table whose name sorts
+//! first, even if that side is NULL-padded:
+//!
+//! `SELECT * FROM (VALUES (1)) b(x) LEFT JOIN (VALUES (2)) a(x) USING (x)`
+//!
+//! Stock DataFusion returns NULL instead of 1. The AST is rewritten as follows:
+//!
+//! - `*` is expanded to `a.*, b.* EXCLUDE (x)`.
+//! - DataFusion cannot resolve an unqualified `x` in `WHERE`, or anywhere if more than two tables
+//!   are joined. In a subquery it falls back to the outer query's column. If all tables share `x`
+//!   through inner or left joins, the name is qualified with the first table.
+//! - Elsewhere DataFusion takes an unqualified `x` from the left side. That may be NULL after a
+//!   right or full join, so the name is rejected.
 
 use std::ops::ControlFlow;
 
@@ -14,37 +23,40 @@ use datafusion::sql::sqlparser::ast::{
 };
 
 use crate::Result;
-use crate::corrections::call;
+use crate::corrections::function_call;
 use crate::error::Error;
 
-/// Writes out each `*` over such joins; refuses a statement with a name that would be read wrong.
-pub(crate) fn write_out(statement: &mut Statement) -> Result<()> {
-    statement.visit(&mut Misread::default()).break_value().map_or(Ok(()), Err)
+/// Expands `*` and qualifies join columns. Returns an error for a name that would resolve to the
+/// wrong side.
+pub(crate) fn resolve_join_columns(statement: &mut Statement) -> Result<()> {
+    statement.visit(&mut JoinColumnResolver::default()).break_value().map_or(Ok(()), Err)
 }
 
-/// Of each query and SELECT that is being read, the names that DataFusion would take from the wrong side.
+/// Holds, for each enclosing query and `SELECT`, the names that DataFusion would resolve to the
+/// wrong side.
 #[derive(Default)]
-struct Misread(Vec<Vec<String>>);
+struct JoinColumnResolver(Vec<Vec<String>>);
 
-impl VisitorMut for Misread {
+impl VisitorMut for JoinColumnResolver {
     type Break = Error;
 
     fn pre_visit_query(&mut self, query: &mut Query) -> ControlFlow<Error> {
-        let mut misread = Vec::new();
-        // What stands beside a SELECT, ORDER BY, means the columns of the answer first.
+        let mut misresolved = Vec::new();
+        // `ORDER BY` belongs to the query rather than the `SELECT`, and resolves to output columns
+        // first.
         if let SetExpr::Select(select) = query.body.as_ref() {
-            match Joined::from(&select.from) {
-                Ok(joined) => misread = joined.misread,
+            match JoinScope::from(&select.from) {
+                Ok(joined) => misresolved = joined.misresolved,
                 Err(e) => return ControlFlow::Break(e),
             }
-            misread.retain(|name| !answers_once(select, name));
-            if joins_several(&select.from) {
-                let mut names = FullNames::from(&select.from);
-                names.of.retain(|(name, _)| !answers_once(select, name));
+            misresolved.retain(|name| !is_unique_output(select, name));
+            if joins_more_than_two(&select.from) {
+                let mut names = ColumnQualifier::from(&select.from);
+                names.qualified_names.retain(|(name, _)| !is_unique_output(select, name));
                 let _ = query.order_by.visit(&mut names);
             }
         }
-        self.0.push(misread);
+        self.0.push(misresolved);
         ControlFlow::Continue(())
     }
 
@@ -54,29 +66,28 @@ impl VisitorMut for Misread {
     }
 
     fn pre_visit_select(&mut self, select: &mut Select) -> ControlFlow<Error> {
-        let joined = match Joined::from(&select.from) {
+        let joined = match JoinScope::from(&select.from) {
             Ok(joined) => joined,
             Err(e) => return ControlFlow::Break(e),
         };
-        if joined.shares {
+        if joined.has_join_columns {
             let mut items = Vec::with_capacity(select.projection.len());
             for item in std::mem::take(&mut select.projection) {
                 match item {
-                    SelectItem::Wildcard(options) if joined.is_known && options == WildcardAdditionalOptions::default() => {
-                        items.extend(joined.all())
+                    SelectItem::Wildcard(options) if joined.is_expandable && options == WildcardAdditionalOptions::default() => {
+                        items.extend(joined.expand_wildcard())
                     }
                     SelectItem::Wildcard(options) if joined.is_outer => {
-                        let message = "after LEFT, RIGHT or FULL JOIN with USING or NATURAL write out what * is, such as \
-                                       a.*, b.* EXCLUDE (x), or name each subquery and each column in USING";
+                        let message = "cannot expand * after an outer join with USING or NATURAL; list the columns, as in a.*, b.* EXCLUDE (x), or alias each subquery and name each column in USING";
                         return ControlFlow::Break(Error::sql_at(message, options.wildcard_token.0.span.start));
                     }
                     item => items.push(item),
                 }
             }
             select.projection = items;
-            let mut names = FullNames::from(&select.from);
-            let is_within_another = self.0.len() > 1;
-            if joins_several(&select.from) || is_within_another {
+            let mut names = ColumnQualifier::from(&select.from);
+            let is_subquery = self.0.len() > 1;
+            if joins_more_than_two(&select.from) || is_subquery {
                 let tables = std::mem::take(&mut select.from);
                 let _ = select.visit(&mut names);
                 select.from = tables;
@@ -84,7 +95,7 @@ impl VisitorMut for Misread {
                 let _ = select.selection.visit(&mut names);
             }
         }
-        self.0.push(joined.misread);
+        self.0.push(joined.misresolved);
         ControlFlow::Continue(())
     }
 
@@ -95,64 +106,64 @@ impl VisitorMut for Misread {
 
     fn pre_visit_expr(&mut self, expression: &mut Expr) -> ControlFlow<Error> {
         match expression {
-            Expr::Identifier(name) if self.0.last().is_some_and(|misread| misread.contains(&name.value)) => {
-                ControlFlow::Break(ambiguous(name))
+            Expr::Identifier(name) if self.0.last().is_some_and(|misresolved| misresolved.contains(&name.value)) => {
+                ControlFlow::Break(ambiguous_column_error(name))
             }
             _ => ControlFlow::Continue(()),
         }
     }
 }
 
-/// Gives shared columns their full names, but not in queries within what it visits, which have tables of their own.
-struct FullNames {
-    of: Vec<(String, Expr)>,
-    queries: usize,
+/// Qualifies join columns. Skips nested queries, which have their own tables.
+struct ColumnQualifier {
+    qualified_names: Vec<(String, Expr)>,
+    query_depth: usize,
 }
 
-impl FullNames {
-    fn from(tables: &[TableWithJoins]) -> FullNames {
-        FullNames { of: shared_by_all(tables), queries: 0 }
+impl ColumnQualifier {
+    fn from(tables: &[TableWithJoins]) -> ColumnQualifier {
+        ColumnQualifier { qualified_names: common_using_columns(tables), query_depth: 0 }
     }
 }
 
-/// Whether more than two tables are joined.
-fn joins_several(tables: &[TableWithJoins]) -> bool {
+/// Returns whether more than two tables are joined.
+fn joins_more_than_two(tables: &[TableWithJoins]) -> bool {
     tables.iter().any(|table| table.joins.len() > 1)
 }
 
-impl VisitorMut for FullNames {
+impl VisitorMut for ColumnQualifier {
     type Break = ();
 
     fn pre_visit_query(&mut self, _query: &mut Query) -> ControlFlow<()> {
-        self.queries += 1;
+        self.query_depth += 1;
         ControlFlow::Continue(())
     }
 
     fn post_visit_query(&mut self, _query: &mut Query) -> ControlFlow<()> {
-        self.queries -= 1;
+        self.query_depth -= 1;
         ControlFlow::Continue(())
     }
 
     fn post_visit_expr(&mut self, expression: &mut Expr) -> ControlFlow<()> {
         if let Expr::Identifier(name) = expression
-            && self.queries == 0
-            && let Some((_, full)) = self.of.iter().find(|(shared, _)| *shared == name.value)
+            && self.query_depth == 0
+            && let Some((_, qualified)) = self.qualified_names.iter().find(|(shared, _)| *shared == name.value)
         {
-            *expression = full.clone();
+            *expression = qualified.clone();
         }
         ControlFlow::Continue(())
     }
 }
 
-/// The columns that each join of a FROM names in its USING, none of which may lack a row on its left, with their full names in the
-/// first table.
-fn shared_by_all(tables: &[TableWithJoins]) -> Vec<(String, Expr)> {
+/// Returns the columns that every join in `FROM` lists in `USING`, qualified with the first table.
+/// Only inner and left joins count.
+fn common_using_columns(tables: &[TableWithJoins]) -> Vec<(String, Expr)> {
     let [TableWithJoins { relation, joins }] = tables else { return Vec::new() };
     let is_nested = |table: &TableFactor| matches!(table, TableFactor::NestedJoin { .. });
     if is_nested(relation) || joins.iter().any(|join| is_nested(&join.relation)) {
         return Vec::new();
     }
-    let names_of = |join: &Join| match &join.join_operator {
+    let using_columns = |join: &Join| match &join.join_operator {
         JoinOperator::Join(JoinConstraint::Using(names))
         | JoinOperator::Inner(JoinConstraint::Using(names))
         | JoinOperator::Left(JoinConstraint::Using(names))
@@ -161,25 +172,25 @@ fn shared_by_all(tables: &[TableWithJoins]) -> Vec<(String, Expr)> {
         }
         _ => Vec::new(),
     };
-    let mut shared = joins.first().map(names_of).unwrap_or_default();
-    joins.iter().skip(1).for_each(|join| shared.retain(|name| names_of(join).contains(name)));
-    let Ok(mut first) = Joined::table(relation) else { return Vec::new() };
-    shared.into_iter().filter_map(|name| first.leave_out(&name).map(|full| (name, full))).collect()
+    let mut shared = joins.first().map(using_columns).unwrap_or_default();
+    joins.iter().skip(1).for_each(|join| shared.retain(|name| using_columns(join).contains(name)));
+    let Ok(mut first) = JoinScope::table(relation) else { return Vec::new() };
+    shared.into_iter().filter_map(|name| first.exclude_column(&name).map(|qualified| (name, qualified))).collect()
 }
 
-/// What stands before the columns of a table in their full names; `None`: they have none, or not all the same.
-pub(crate) fn name_of(table: &TableFactor) -> Option<ObjectName> {
+/// Returns the qualifier of a table's columns, or `None` if they have no common qualifier.
+pub(crate) fn table_qualifier(table: &TableFactor) -> Option<ObjectName> {
     match table {
-        _ if let Some(alias) = alias_of(table) => Some(ObjectName::from(alias.name.clone())),
+        _ if let Some(alias) = table_alias(table) => Some(ObjectName::from(alias.name.clone())),
         TableFactor::Table { name, args: None, .. } => Some(name.clone()),
-        // The name that DataFusion gives to the rows of a function.
+        // This is the name that DataFusion gives a table function.
         TableFactor::Table { name, .. } => Some(ObjectName::from(Ident::new(format!("{name}()")))),
         _ => None,
     }
 }
 
-/// What stands behind a table in FROM, to name it and perhaps its columns.
-pub(crate) fn alias_of(table: &TableFactor) -> Option<&TableAlias> {
+/// Returns the alias of a table in `FROM`, including any column aliases.
+pub(crate) fn table_alias(table: &TableFactor) -> Option<&TableAlias> {
     use TableFactor::{Derived, Function, NestedJoin, Table, UNNEST};
     match table {
         Table { alias, .. } | Derived { alias, .. } | NestedJoin { alias, .. } | UNNEST { alias, .. } | Function { alias, .. } => {
@@ -189,141 +200,150 @@ pub(crate) fn alias_of(table: &TableFactor) -> Option<&TableAlias> {
     }
 }
 
-/// What `*` is over some tables.
+/// Describes the columns that `*` expands to over a set of joined tables.
 #[derive(Default)]
-struct Joined {
-    /// The tables, and what each leaves out because another has it.
+struct JoinScope {
+    /// Each table, with the join columns to exclude because another table supplies them.
     tables: Vec<(ObjectName, Vec<String>)>,
-    /// Columns that either side may have, and their value.
-    either: Vec<(String, Expr)>,
-    /// Columns whose plain name DataFusion takes from the wrong side.
-    misread: Vec<String>,
-    /// Whether tables share columns at all, and whether one of them may lack a row.
-    shares: bool,
+    /// Join columns of full joins, with their `coalesce` expression.
+    coalesced: Vec<(String, Expr)>,
+    /// Columns whose unqualified name DataFusion resolves to the wrong side.
+    misresolved: Vec<String>,
+    /// Whether any join uses `USING` or `NATURAL`. `is_outer` is set if one of those is an outer
+    /// join.
+    has_join_columns: bool,
     is_outer: bool,
-    /// Whether all that is known without the tables' columns.
-    is_known: bool,
+    /// Whether the expansion can be determined without the table schemas.
+    is_expandable: bool,
 }
 
-impl Joined {
-    fn from(tables: &[TableWithJoins]) -> Result<Joined> {
-        let mut all = Joined { is_known: true, ..Joined::default() };
+impl JoinScope {
+    fn from(tables: &[TableWithJoins]) -> Result<JoinScope> {
+        let mut scope = JoinScope { is_expandable: true, ..JoinScope::default() };
         for table in tables {
-            let mut joined = Joined::table(&table.relation)?;
+            let mut joined = JoinScope::table(&table.relation)?;
             for join in &table.joins {
                 joined = joined.join(join)?;
             }
-            all = all.beside(joined);
+            scope = scope.concat(joined);
         }
-        Ok(all)
+        Ok(scope)
     }
 
-    fn table(table: &TableFactor) -> Result<Joined> {
+    fn table(table: &TableFactor) -> Result<JoinScope> {
         if let TableFactor::NestedJoin { table_with_joins, alias: None } = table {
-            return Joined::from(std::slice::from_ref(table_with_joins.as_ref()));
+            return JoinScope::from(std::slice::from_ref(table_with_joins.as_ref()));
         }
-        let name = name_of(table);
-        Ok(Joined { is_known: name.is_some(), tables: name.into_iter().map(|name| (name, Vec::new())).collect(), ..Joined::default() })
+        let name = table_qualifier(table);
+        Ok(JoinScope {
+            is_expandable: name.is_some(),
+            tables: name.into_iter().map(|name| (name, Vec::new())).collect(),
+            ..JoinScope::default()
+        })
     }
 
-    fn join(mut self, join: &Join) -> Result<Joined> {
+    fn join(mut self, join: &Join) -> Result<JoinScope> {
         use JoinOperator::{FullOuter, Inner, Join as Plain, Left, LeftAnti, LeftOuter, LeftSemi, Right, RightAnti, RightOuter, RightSemi};
-        let mut right = Joined::table(&join.relation)?;
-        let (left_may_lack, right_may_lack, constraint) = match &join.join_operator {
+        let mut right = JoinScope::table(&join.relation)?;
+        let (is_left_padded, is_right_padded, constraint) = match &join.join_operator {
             Plain(constraint) | Inner(constraint) => (false, false, constraint),
             Left(constraint) | LeftOuter(constraint) => (false, true, constraint),
             Right(constraint) | RightOuter(constraint) => (true, false, constraint),
             FullOuter(constraint) => (true, true, constraint),
             LeftSemi(_) | LeftAnti(_) => return Ok(self),
             RightSemi(_) | RightAnti(_) => return Ok(right),
-            _ => return Ok(self.beside(right)),
+            _ => return Ok(self.concat(right)),
         };
-        let is_outer = left_may_lack || right_may_lack;
-        let (mut both, mut misread, mut is_known) = (Vec::new(), Vec::new(), true);
+        let is_outer = is_left_padded || is_right_padded;
+        let (mut new_coalesced, mut misresolved, mut is_expandable) = (Vec::new(), Vec::new(), true);
         match constraint {
             JoinConstraint::Using(names) => {
                 for name in names.iter().filter_map(|name| name.0.last()?.as_ident()) {
-                    if self.misread.contains(&name.value) || right.misread.contains(&name.value) {
-                        return Err(ambiguous(name));
+                    if self.misresolved.contains(&name.value) || right.misresolved.contains(&name.value) {
+                        return Err(ambiguous_column_error(name));
                     }
                     let name = &name.value;
-                    is_known &= match (left_may_lack, right_may_lack) {
-                        (false, _) => right.leave_out(name).is_some(),
-                        (true, false) => self.leave_out(name).is_some(),
-                        (true, true) => match (self.leave_out(name), right.leave_out(name)) {
+                    is_expandable &= match (is_left_padded, is_right_padded) {
+                        (false, _) => right.exclude_column(name).is_some(),
+                        (true, false) => self.exclude_column(name).is_some(),
+                        (true, true) => match (self.exclude_column(name), right.exclude_column(name)) {
                             (Some(a), Some(b)) => {
-                                both.push((name.clone(), call("coalesce", [a, b])));
+                                new_coalesced.push((name.clone(), function_call("coalesce", [a, b])));
                                 true
                             }
                             _ => false,
                         },
                     };
-                    if left_may_lack {
-                        misread.push(name.clone());
+                    if is_left_padded {
+                        misresolved.push(name.clone());
                     }
                 }
             }
-            JoinConstraint::Natural if left_may_lack => {
-                let message = "instead of NATURAL RIGHT or FULL JOIN write JOIN … USING with the columns that are meant";
+            JoinConstraint::Natural if is_left_padded => {
+                let message = "NATURAL RIGHT JOIN and NATURAL FULL JOIN are not supported; use JOIN … USING with explicit columns";
                 return Err(Error::sql(message));
             }
-            JoinConstraint::Natural => is_known = false,
-            JoinConstraint::On(_) | JoinConstraint::None => return Ok(self.beside(right)),
+            JoinConstraint::Natural => is_expandable = false,
+            JoinConstraint::On(_) | JoinConstraint::None => return Ok(self.concat(right)),
         }
-        let mut joined = self.beside(right);
-        joined.either.extend(both);
-        joined.misread.extend(misread);
-        joined.shares = true;
+        let mut joined = self.concat(right);
+        joined.coalesced.extend(new_coalesced);
+        joined.misresolved.extend(misresolved);
+        joined.has_join_columns = true;
         joined.is_outer |= is_outer;
-        joined.is_known &= is_known;
+        joined.is_expandable &= is_expandable;
         Ok(joined)
     }
 
-    fn beside(mut self, other: Joined) -> Joined {
+    fn concat(mut self, other: JoinScope) -> JoinScope {
         self.tables.extend(other.tables);
-        self.either.extend(other.either);
-        self.misread.extend(other.misread);
-        self.shares |= other.shares;
+        self.coalesced.extend(other.coalesced);
+        self.misresolved.extend(other.misresolved);
+        self.has_join_columns |= other.has_join_columns;
         self.is_outer |= other.is_outer;
-        self.is_known &= other.is_known;
+        self.is_expandable &= other.is_expandable;
         self
     }
 
-    /// Leaves a column out of the table that has it, if only one can; the column's full name.
-    fn leave_out(&mut self, name: &str) -> Option<Expr> {
-        let mut having = self.tables.iter_mut().filter(|(_, without)| without.iter().all(|left| left != name));
-        let (Some((table, without)), None) = (having.next(), having.next()) else { return None };
-        without.push(name.to_owned());
-        let parts = table.0.iter().filter_map(|part| part.as_ident().cloned());
+    /// Excludes a column from the only table that can supply it and returns its qualified name.
+    /// Returns `None` unless there is exactly one such table.
+    fn exclude_column(&mut self, name: &str) -> Option<Expr> {
+        let mut candidates = self.tables.iter_mut().filter(|(_, excluded)| excluded.iter().all(|column| column != name));
+        let (Some((table, excluded)), None) = (candidates.next(), candidates.next()) else { return None };
+        excluded.push(name.to_owned());
+        let parts = table.0.iter().filter_map(|name_part| name_part.as_ident().cloned());
         Some(Expr::CompoundIdentifier(parts.chain([Ident::new(name)]).collect()))
     }
 
-    /// All columns, those that tables share once.
-    fn all(&self) -> impl Iterator<Item = SelectItem> {
-        let either = self.either.iter().map(|(name, value)| SelectItem::ExprWithAlias { expr: value.clone(), alias: Ident::new(name) });
-        let tables = self.tables.iter().map(|(table, without)| {
-            let without: Vec<_> = without.iter().map(|name| ObjectName::from(Ident::new(name))).collect();
-            let opt_exclude = (!without.is_empty()).then_some(ExcludeSelectItem::Multiple(without));
+    /// Returns the select items for `*`, with each join column once.
+    fn expand_wildcard(&self) -> impl Iterator<Item = SelectItem> {
+        let coalesced =
+            self.coalesced.iter().map(|(name, value)| SelectItem::ExprWithAlias { expr: value.clone(), alias: Ident::new(name) });
+        let tables = self.tables.iter().map(|(table, excluded)| {
+            let excluded: Vec<_> = excluded.iter().map(|name| ObjectName::from(Ident::new(name))).collect();
+            let opt_exclude = (!excluded.is_empty()).then_some(ExcludeSelectItem::Multiple(excluded));
             let options = WildcardAdditionalOptions { opt_exclude, ..WildcardAdditionalOptions::default() };
             SelectItem::QualifiedWildcard(SelectItemQualifiedWildcardKind::ObjectName(table.clone()), options)
         });
-        either.chain(tables)
+        coalesced.chain(tables)
     }
 }
 
-/// Whether one column of the answer has this name; ORDER BY then means that one.
-fn answers_once(select: &Select, name: &str) -> bool {
-    let named = select.projection.iter().filter(|item| match item {
+/// Returns whether exactly one output column has this name, in which case `ORDER BY` refers to it.
+fn is_unique_output(select: &Select, name: &str) -> bool {
+    let matches = select.projection.iter().filter(|item| match item {
         SelectItem::ExprWithAlias { alias, .. } => alias.value == name,
         SelectItem::UnnamedExpr(Expr::CompoundIdentifier(parts)) => parts.last().is_some_and(|last| last.value == name),
         SelectItem::Wildcard(_) => true,
         _ => false,
     });
-    named.count() == 1
+    matches.count() == 1
 }
 
-fn ambiguous(name: &Ident) -> Error {
-    let x = &name.value;
-    let message = format!("after RIGHT or FULL JOIN … USING ({x}) write coalesce(a.{x}, b.{x}) for {x}, or the one that is meant");
+fn ambiguous_column_error(name: &Ident) -> Error {
+    let column_name = &name.value;
+    let message = format!(
+        "ambiguous column {column_name} after RIGHT or FULL JOIN … USING ({column_name}); use coalesce(a.{column_name}, b.{column_name}) or qualify it with a table name"
+    );
     Error::sql_at(message, name.span.start)
 }

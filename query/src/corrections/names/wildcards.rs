@@ -8,7 +8,7 @@ use datafusion::sql::sqlparser::ast::{
     ObjectName, Select, SelectItem, SelectItemQualifiedWildcardKind, Statement, TableFactor, TableWithJoins, VisitMut, VisitorMut,
 };
 
-use super::using::name_of;
+use super::using::table_qualifier;
 
 /// Writes the name of FROM before each `*` whose name fits one table only.
 pub(crate) fn write_out(statement: &mut Statement) {
@@ -38,7 +38,7 @@ fn names_in(from: &[TableWithJoins]) -> Vec<ObjectName> {
     let tables = from.iter().flat_map(|listed| listed.joins.iter().map(|join| &join.relation).chain([&listed.relation]));
     let names = tables.flat_map(|table| match table {
         TableFactor::NestedJoin { table_with_joins, alias: None } => names_in(std::slice::from_ref(table_with_joins)),
-        _ => Vec::from_iter(name_of(table)),
+        _ => Vec::from_iter(table_qualifier(table)),
     });
     names.collect()
 }

@@ -10,8 +10,8 @@ use datafusion::common::{DFSchema, Result};
 use datafusion::logical_expr::{Expr, ExprSchemable, LogicalPlan, cast};
 use datafusion::optimizer::AnalyzerRule;
 
-use crate::corrections::compared;
-use crate::expressions::all_changed_by_type;
+use crate::corrections::comparison_operands;
+use crate::expressions::rewrite_all_exprs_with_schema;
 
 /// The rule; for plans whose types are not agreed on yet.
 #[derive(Debug)]
@@ -23,13 +23,13 @@ impl AnalyzerRule for DecimalsAsFloats {
     }
 
     fn analyze(&self, plan: LogicalPlan, _config: &ConfigOptions) -> Result<LogicalPlan> {
-        all_changed_by_type(plan, |part, schema| Ok(as_floats(part, schema)))
+        rewrite_all_exprs_with_schema(plan, |part, schema| Ok(as_floats(part, schema)))
     }
 }
 
 fn as_floats(mut part: Expr, schema: &DFSchema) -> Transformed<Expr> {
     let (mut decimals, mut has_floats) = (Vec::new(), false);
-    for value in compared(&mut part) {
+    for value in comparison_operands(&mut part) {
         match value.get_type(schema) {
             Ok(kind) if kind.is_decimal() => decimals.push(value),
             Ok(kind) => has_floats |= kind.is_floating(),

@@ -1,29 +1,33 @@
-//! `counter::float - lag(counter::float) OVER w`: `FLOAT` has 64 bits, as in PostgreSQL and as fields have.
+//! Makes `FLOAT` a 64-bit type, as in PostgreSQL and like float fields.
 //!
-//! DataFusion gives it 32, which tell seven digits: 1711800001 and 1711800011 are then one number. `REAL` has 32 in both.
+//! DataFusion 55.2 maps `FLOAT` to 32 bits, which hold about seven digits:
+//!
+//! `SELECT 1711800011::FLOAT - 1711800001::FLOAT`
+//!
+//! Stock DataFusion returns 0 instead of 10. `REAL` has 32 bits in both systems.
 
 use std::ops::ControlFlow;
 
 use datafusion::sql::sqlparser::ast::{ArrayElemTypeDef, DataType, ExactNumberInfo, Expr, Statement, TypedString, visit_expressions_mut};
 
-/// Writes `DOUBLE` for it, in lists and structs too.
-pub(crate) fn write_out(statement: &mut Statement) {
-    let _ = visit_expressions_mut(statement, |part| {
-        if let Expr::Cast { data_type, .. } | Expr::TypedString(TypedString { data_type, .. }) = part {
+/// Replaces `FLOAT` with `DOUBLE` in all casts, including inside list and struct types.
+pub(crate) fn widen_float_casts(statement: &mut Statement) {
+    let _ = visit_expressions_mut(statement, |expr| {
+        if let Expr::Cast { data_type, .. } | Expr::TypedString(TypedString { data_type, .. }) = expr {
             widen(data_type);
         }
         ControlFlow::<()>::Continue(())
     });
 }
 
-/// Not by recursion: how deep a type may be is checked later.
-fn widen(kind: &mut DataType) {
-    let mut kinds = vec![kind];
-    while let Some(kind) = kinds.pop() {
-        match kind {
-            DataType::Float(ExactNumberInfo::None) => *kind = DataType::Double(ExactNumberInfo::None),
-            DataType::Array(ArrayElemTypeDef::SquareBracket(within, _) | ArrayElemTypeDef::AngleBracket(within)) => kinds.push(within),
-            DataType::Struct(fields, _) => kinds.extend(fields.iter_mut().map(|field| &mut field.field_type)),
+/// Iterates instead of recursing, because the nesting depth of types is checked only later.
+fn widen(data_type: &mut DataType) {
+    let mut pending = vec![data_type];
+    while let Some(data_type) = pending.pop() {
+        match data_type {
+            DataType::Float(ExactNumberInfo::None) => *data_type = DataType::Double(ExactNumberInfo::None),
+            DataType::Array(ArrayElemTypeDef::SquareBracket(element, _) | ArrayElemTypeDef::AngleBracket(element)) => pending.push(element),
+            DataType::Struct(fields, _) => pending.extend(fields.iter_mut().map(|field| &mut field.field_type)),
             _ => {}
         }
     }

@@ -1,11 +1,16 @@
-//! Integers that wrap, and floats that lose digits or have two forms of one value.
+//! Workarounds for integer overflow, float precision and non-canonical floats in DataFusion 55.2.
+//! For example:
 //!
-//! | file | what is corrected |
+//! `SELECT 9223372036854775807 + 1`
+//!
+//! Stock DataFusion returns -9223372036854775808.
+//!
+//! | Module | Problem |
 //! |---|---|
-//! | `whole_numbers` | `+`, `-` and `*` of integers |
-//! | `floats`, `decimals` | `FLOAT`, which it gives 32 bits; floats beside decimals |
-//! | `one_nan`, `zeros` | NaN and 0 with a sign |
-//! | `logarithms` | the last digit of `log` |
+//! | `checked_arithmetic` | Integer `+`, `-` and `*` wrap on overflow |
+//! | `floats` | `FLOAT` has only 32 bits |
+//! | `canonical_nan`, `negative_zero` | The sign of NaN and of zero affects comparisons |
+//! | `logarithms` | `log` is inexact at powers of the base |
 
 pub(super) mod decimals;
 pub(crate) mod floats;

@@ -1,7 +1,13 @@
-//! There is one NaN: above every number, and one value to GROUP BY.
+//! Canonicalizes NaN, so that it is greater than every number and forms a single group.
 //!
-//! For `0.0 / 0.0` and `ln(-1)` a processor makes one with a sign, which arrow's order has below every number: `errors / requests < 0.1` found
-//! what had no requests. What may give it is wrapped into a function that takes the sign away.
+//! The CPU produces a negative NaN for `0.0 / 0.0` and `ln(-1)`. DataFusion 55.2 compares floats by
+//! Arrow's total order, in which that value is less than every number. `errors / requests < 0.1`
+//! therefore matches rows without requests:
+//!
+//! `SELECT x / x < 0.1 FROM (VALUES (0.0)) t(x)`
+//!
+//! Stock DataFusion returns true. Here each expression that can produce NaN is wrapped in a
+//! function that clears its sign.
 
 use std::sync::Arc;
 
@@ -20,65 +26,65 @@ use datafusion::logical_expr::{
 };
 use datafusion::optimizer::AnalyzerRule;
 
-use crate::expressions::all_changed_by_type;
+use crate::expressions::rewrite_all_exprs_with_schema;
 
 const NAN_32: f32 = f32::from_bits(0x7fc0_0000);
 const NAN_64: f64 = f64::from_bits(0x7ff8_0000_0000_0000);
 
-/// Functions that give one for a number.
-const MAY_GIVE: [&str; 8] = ["ln", "log", "log2", "log10", "power", "acos", "asin", "atanh"];
+/// Functions that can return NaN for a non-NaN argument.
+const NAN_PRODUCING_FUNCTIONS: [&str; 8] = ["ln", "log", "log2", "log10", "power", "acos", "asin", "atanh"];
 
-/// Gives a session the function; the rule comes with [`OneNan`].
+/// Registers the function that [`CanonicalizeNan`] inserts.
 pub(crate) fn register(session: &mut SessionState) {
-    session.register_udf(Arc::new(ScalarUDF::new_from_impl(Unsigned::new()))).expect("a session takes functions");
+    session.register_udf(Arc::new(ScalarUDF::new_from_impl(CanonicalNanUdf::new()))).expect("registering a function cannot fail");
 }
 
-/// The rule; for plans whose types are agreed on.
+/// Analyzer rule that wraps expressions that can produce NaN. Runs after type coercion.
 #[derive(Debug)]
-pub(crate) struct OneNan;
+pub(crate) struct CanonicalizeNan;
 
-impl AnalyzerRule for OneNan {
+impl AnalyzerRule for CanonicalizeNan {
     fn name(&self) -> &str {
-        "one_nan"
+        "canonicalize_nan"
     }
 
     fn analyze(&self, plan: LogicalPlan, _config: &ConfigOptions) -> Result<LogicalPlan> {
-        let unsigned = Arc::new(ScalarUDF::new_from_impl(Unsigned::new()));
-        all_changed_by_type(plan, |part, schema| {
-            Ok(match may_give(&part, schema) {
-                true => Transformed::yes(Expr::ScalarFunction(ScalarFunction::new_udf(unsigned.clone(), vec![part]))),
-                false => Transformed::no(part),
+        let udf = Arc::new(ScalarUDF::new_from_impl(CanonicalNanUdf::new()));
+        rewrite_all_exprs_with_schema(plan, |expr, schema| {
+            Ok(match may_produce_nan(&expr, schema) {
+                true => Transformed::yes(Expr::ScalarFunction(ScalarFunction::new_udf(udf.clone(), vec![expr]))),
+                false => Transformed::no(expr),
             })
         })
     }
 }
 
-fn may_give(part: &Expr, schema: &DFSchema) -> bool {
-    let may = match part {
-        // Most divisors are constants, and not 0.
+fn may_produce_nan(expr: &Expr, schema: &DFSchema) -> bool {
+    let is_candidate = match expr {
+        // Most divisors are nonzero constants.
         Expr::BinaryExpr(BinaryExpr { op: Operator::Divide, right, .. }) => {
             !matches!(right.as_literal(), Some(ScalarValue::Float64(Some(divisor))) if *divisor != 0.0)
         }
         Expr::BinaryExpr(BinaryExpr { op: Operator::Modulo, .. }) | Expr::Negative(_) => true,
-        Expr::ScalarFunction(call) => MAY_GIVE.contains(&call.name()),
+        Expr::ScalarFunction(call) => NAN_PRODUCING_FUNCTIONS.contains(&call.name()),
         _ => false,
     };
-    may && matches!(part.get_type(schema), Ok(DataType::Float32 | DataType::Float64))
+    is_candidate && matches!(expr.get_type(schema), Ok(DataType::Float32 | DataType::Float64))
 }
 
-/// The same number; the one NaN for each.
+/// Replaces every NaN with the canonical NaN and leaves other values unchanged.
 #[derive(Debug, PartialEq, Eq, Hash)]
-struct Unsigned {
+struct CanonicalNanUdf {
     signature: Signature,
 }
 
-impl Unsigned {
-    fn new() -> Unsigned {
-        Unsigned { signature: Signature::any(1, Volatility::Immutable) }
+impl CanonicalNanUdf {
+    fn new() -> CanonicalNanUdf {
+        CanonicalNanUdf { signature: Signature::any(1, Volatility::Immutable) }
     }
 }
 
-impl ScalarUDFImpl for Unsigned {
+impl ScalarUDFImpl for CanonicalNanUdf {
     fn name(&self) -> &str {
         "alluvium.nan"
     }
@@ -87,16 +93,16 @@ impl ScalarUDFImpl for Unsigned {
         &self.signature
     }
 
-    fn return_type(&self, given: &[DataType]) -> Result<DataType> {
-        Ok(given[0].clone())
+    fn return_type(&self, arg_types: &[DataType]) -> Result<DataType> {
+        Ok(arg_types[0].clone())
     }
 
     fn invoke_with_args(&self, args: ScalarFunctionArgs) -> Result<ColumnarValue> {
-        make_scalar_function(|given: &[ArrayRef]| Ok(without_signs(&given[0])), vec![])(&args.args)
+        make_scalar_function(|arrays: &[ArrayRef]| Ok(canonicalize(&arrays[0])), vec![])(&args.args)
     }
 }
 
-fn without_signs(values: &ArrayRef) -> ArrayRef {
+fn canonicalize(values: &ArrayRef) -> ArrayRef {
     match values.data_type() {
         DataType::Float64 => {
             let values = values.as_primitive::<Float64Type>();

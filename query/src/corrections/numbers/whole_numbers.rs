@@ -1,7 +1,12 @@
-//! `+`, `-` and `*` of integers, which fail where their result does not fit into its type.
+//! Overflow-checked integer `+`, `-` and `*`.
 //!
-//! DataFusion's go on from the other end: an unsigned 7 - 9 is 18446744073709551614, and nobody hears of it. Once types are agreed on,
-//! operators between two integers become these functions; a chain of one operator becomes one call, as flat as it was written.
+//! DataFusion 55.2 silently wraps on overflow:
+//!
+//! `SELECT 7::BIGINT UNSIGNED - 9::BIGINT UNSIGNED`
+//!
+//! Stock DataFusion returns 18446744073709551614. Here integer operators are replaced by checked
+//! functions after type coercion. A chain of the same operator becomes a single variadic call, so
+//! the expression stays flat.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -24,55 +29,55 @@ use datafusion::logical_expr::{
 use datafusion::optimizer::AnalyzerRule;
 use datafusion::physical_expr_common::datum::apply;
 
-use crate::expressions::changed;
+use crate::expressions::rewrite_node_exprs;
 
-/// Gives a session the functions; the rule comes with [`WholeNumbers`].
+/// Registers the functions that [`CheckedArithmetic`] inserts.
 pub(crate) fn register(session: &mut SessionState) {
     for op in [Operator::Plus, Operator::Minus, Operator::Multiply] {
-        session.register_udf(Arc::new(ScalarUDF::new_from_impl(Whole::new(op)))).expect("a session takes functions");
+        session.register_udf(Arc::new(ScalarUDF::new_from_impl(CheckedOpUdf::new(op)))).expect("registering a function cannot fail");
     }
 }
 
-/// The rule; for plans whose types are agreed on.
+/// Analyzer rule that replaces integer operators with checked functions. Runs after type coercion.
 #[derive(Debug)]
-pub(crate) struct WholeNumbers;
+pub(crate) struct CheckedArithmetic;
 
-impl AnalyzerRule for WholeNumbers {
+impl AnalyzerRule for CheckedArithmetic {
     fn name(&self) -> &str {
-        "whole_numbers"
+        "checked_arithmetic"
     }
 
     fn analyze(&self, plan: LogicalPlan, _config: &ConfigOptions) -> Result<LogicalPlan> {
-        let plan = plan.transform_up_with_subqueries(|step| {
-            // Its numbers are the planner's own.
-            if matches!(step, LogicalPlan::Limit(_)) {
-                return Ok(Transformed::no(step));
+        let plan = plan.transform_up_with_subqueries(|plan_node| {
+            // The planner evaluates `LIMIT` and `OFFSET` itself.
+            if matches!(plan_node, LogicalPlan::Limit(_)) {
+                return Ok(Transformed::no(plan_node));
             }
-            let schema = merge_schema(&step.inputs());
-            changed(step, |e| e.transform_up(|part| whole(part, &schema)))
+            let schema = merge_schema(&plan_node.inputs());
+            rewrite_node_exprs(plan_node, |e| e.transform_up(|expr| to_checked_call(expr, &schema)))
         })?;
         Ok(plan.data)
     }
 }
 
-/// The call for an operator between integers.
-fn whole(part: Expr, schema: &DFSchema) -> Result<Transformed<Expr>> {
-    let is_whole = |e: &Expr| operator_of(e).is_some() || e.get_type(schema).is_ok_and(|kind| kind.is_integer());
-    let (left, op, right) = match part {
+/// Rewrites an integer operator or negation to a call of [`CheckedOpUdf`].
+fn to_checked_call(expr: Expr, schema: &DFSchema) -> Result<Transformed<Expr>> {
+    let is_integer = |e: &Expr| operator_of(e).is_some() || e.get_type(schema).is_ok_and(|data_type| data_type.is_integer());
+    let (left, op, right) = match expr {
         Expr::BinaryExpr(BinaryExpr { left, op: op @ (Operator::Plus | Operator::Minus | Operator::Multiply), right })
-            if is_whole(&right) && is_whole(&left) =>
+            if is_integer(&right) && is_integer(&left) =>
         {
             (*left, op, *right)
         }
-        Expr::Negative(value) if is_whole(&value) => (lit(ScalarValue::new_zero(&value.get_type(schema)?)?), Operator::Minus, *value),
+        Expr::Negative(value) if is_integer(&value) => (lit(ScalarValue::new_zero(&value.get_type(schema)?)?), Operator::Minus, *value),
         other => return Ok(Transformed::no(other)),
     };
     let call = match left {
-        Expr::ScalarFunction(mut before) if operator_of_call(&before) == Some(op) => {
-            before.args.push(right);
-            before
+        Expr::ScalarFunction(mut chain) if operator_of_call(&chain) == Some(op) => {
+            chain.args.push(right);
+            chain
         }
-        left => ScalarFunction::new_udf(Arc::new(ScalarUDF::new_from_impl(Whole::new(op))), vec![left, right]),
+        left => ScalarFunction::new_udf(Arc::new(ScalarUDF::new_from_impl(CheckedOpUdf::new(op))), vec![left, right]),
     };
     Ok(Transformed::yes(Expr::ScalarFunction(call)))
 }
@@ -82,37 +87,39 @@ fn operator_of(expression: &Expr) -> Option<Operator> {
 }
 
 fn operator_of_call(call: &ScalarFunction) -> Option<Operator> {
-    (call.func.inner().as_ref() as &dyn Any).downcast_ref::<Whole>().map(|whole| whole.op)
+    (call.func.inner().as_ref() as &dyn Any).downcast_ref::<CheckedOpUdf>().map(|udf| udf.op)
 }
 
-/// `a + b + …`, or with another operator.
+/// Applies one checked operator to all arguments from left to right: `a + b + …`.
 #[derive(Debug, PartialEq, Eq, Hash)]
-struct Whole {
+struct CheckedOpUdf {
     op: Operator,
     signature: Signature,
 }
 
-impl Whole {
-    fn new(op: Operator) -> Whole {
-        Whole { op, signature: Signature::variadic_any(Volatility::Immutable) }
+impl CheckedOpUdf {
+    fn new(op: Operator) -> CheckedOpUdf {
+        CheckedOpUdf { op, signature: Signature::variadic_any(Volatility::Immutable) }
     }
 
-    /// What an error of arrow means, and the way out.
-    fn told(&self, e: DataFusionError, kind: &DataType) -> DataFusionError {
+    /// Converts an Arrow overflow error into a message with a hint.
+    fn explain_overflow(&self, e: DataFusionError, data_type: &DataType) -> DataFusionError {
         let DataFusionError::ArrowError(source, _) = &e else { return e };
-        let ArrowError::ArithmeticOverflow(what) = source.as_ref() else { return e };
-        let (what, op) = (what.trim_start_matches("Overflow happened on: "), self.op);
-        DataFusionError::Execution(match kind.is_unsigned_integer() && op == Operator::Minus {
-            true => format!("{what} is less than an unsigned number can be: subtract signed ones, as in a::BIGINT - b::BIGINT"),
+        let ArrowError::ArithmeticOverflow(operation) = source.as_ref() else { return e };
+        let (operation, op) = (operation.trim_start_matches("Overflow happened on: "), self.op);
+        DataFusionError::Execution(match data_type.is_unsigned_integer() && op == Operator::Minus {
+            true => format!(
+                "integer overflow: {operation} is negative, but the operands are unsigned; cast to a signed type, as in a::BIGINT - b::BIGINT"
+            ),
             false => {
-                let bits = 8 * kind.primitive_width().unwrap_or_default();
-                format!("{what} does not fit into {bits} bits: calculate in another type, as in a::DOUBLE {op} b")
+                let bits = 8 * data_type.primitive_width().unwrap_or_default();
+                format!("integer overflow: {operation} does not fit in {bits} bits; cast to another type, as in a::DOUBLE {op} b")
             }
         })
     }
 }
 
-impl ScalarUDFImpl for Whole {
+impl ScalarUDFImpl for CheckedOpUdf {
     fn name(&self) -> &str {
         match self.op {
             Operator::Plus => "+",
@@ -125,13 +132,13 @@ impl ScalarUDFImpl for Whole {
         &self.signature
     }
 
-    fn return_type(&self, given: &[DataType]) -> Result<DataType> {
-        Ok(given[0].clone())
+    fn return_type(&self, arg_types: &[DataType]) -> Result<DataType> {
+        Ok(arg_types[0].clone())
     }
 
     fn return_field_from_args(&self, args: ReturnFieldArgs) -> Result<FieldRef> {
-        let kind = args.arg_fields[0].data_type().clone();
-        Ok(Arc::new(Field::new(self.name(), kind, args.arg_fields.iter().any(|field| field.is_nullable()))))
+        let data_type = args.arg_fields[0].data_type().clone();
+        Ok(Arc::new(Field::new(self.name(), data_type, args.arg_fields.iter().any(|field| field.is_nullable()))))
     }
 
     fn invoke_with_args(&self, args: ScalarFunctionArgs) -> Result<ColumnarValue> {
@@ -140,14 +147,15 @@ impl ScalarUDFImpl for Whole {
             Operator::Minus => sub,
             _ => mul,
         };
-        let kind = args.return_field.data_type();
+        let data_type = args.return_field.data_type();
         let result = args.args.into_iter().map(Ok).reduce(|left, right| apply(&left?, &right?, kernel));
-        result.expect("the signature asks for one argument").map_err(|e| self.told(e, kind))
+        result.expect("the signature requires at least one argument").map_err(|e| self.explain_overflow(e, data_type))
     }
 
-    /// Any number; but of its type, without which DataFusion cannot order by functions of it (`abs(a - b)`).
+    /// Returns an unbounded interval of the argument type. Without the type, DataFusion cannot sort
+    /// by a function of the result, such as `abs(a - b)`.
     fn evaluate_bounds(&self, inputs: &[&Interval]) -> Result<Interval> {
-        let kind = inputs.iter().map(|input| input.data_type()).find(|kind| !kind.is_null());
-        Interval::make_unbounded(&kind.unwrap_or(DataType::Null))
+        let data_type = inputs.iter().map(|input| input.data_type()).find(|data_type| !data_type.is_null());
+        Interval::make_unbounded(&data_type.unwrap_or(DataType::Null))
     }
 }

@@ -1,13 +1,20 @@
-//! `x IN (0, …)` finds `-0.0` too, as `x = 0` does.
+//! Treats `-0.0` as equal to `0.0` everywhere. Sensors do report `-0.0`, for example by rounding
+//! -0.04 to one digit.
 //!
-//! DataFusion compares the bits of floats with a long list (datafusion-physical-expr 55.2, `in_list`), and makes such a list of
-//! `x = 0 OR x = 1 OR …` as well. Sensors do say `-0.0`: it is what becomes of -0.04 with one digit.
+//! DataFusion 55.2 compares floats bitwise against long `IN` lists (datafusion-physical-expr,
+//! `in_list`), which it also builds from `x = 0 OR x = 1 OR …`:
 //!
-//! Where several conditions are about one column it takes 0 and -0.0 for two values (datafusion-optimizer 55.2, `simplify_predicates`), so
-//! that `x = 0 AND x = -0.0` would find nothing: one that is written is compared as 0.
+//! `SELECT x IN (0, 1, 2, 3) FROM (VALUES (-0.0)) t(x)`
 //!
-//! Sorts and windows tell the two apart, too: `PARTITION BY round(celsius)` would have two partitions at freezing. Their keys get 0 added,
-//! and so do the values of aggregates with DISTINCT.
+//! Stock DataFusion returns false, although `x = 0` is true. Here a list that contains one zero
+//! also gets the other. Two related cases are handled too:
+//!
+//! - DataFusion treats the zeros as different when it combines predicates on one column
+//!   (datafusion-optimizer, `simplify_predicates`), so `x = 0 AND x = -0.0` matches nothing. A
+//!   `-0.0` literal in a comparison is replaced by `0.0`.
+//! - Sorts and windows distinguish the zeros, so `PARTITION BY round(celsius)` would have two
+//!   partitions at freezing point. Adding `0.0` normalizes their keys, and the arguments of
+//!   `DISTINCT` aggregates.
 
 use std::collections::HashSet;
 
@@ -21,22 +28,22 @@ use datafusion::logical_expr::{Aggregate, BinaryExpr, Distinct, DistinctOn, Expr
 use datafusion::optimizer::optimizer::ApplyOrder;
 use datafusion::optimizer::{AnalyzerRule, OptimizerConfig, OptimizerRule};
 
-use crate::corrections::compared;
-use crate::expressions::{all_changed, all_changed_by_type, changed};
+use crate::corrections::comparison_operands;
+use crate::expressions::{rewrite_all_exprs, rewrite_all_exprs_with_schema, rewrite_node_exprs};
 
-/// The rule for what is written.
+/// Analyzer rule that replaces `-0.0` literals in comparisons with `0.0`.
 #[derive(Debug)]
-pub(crate) struct WrittenZeros;
+pub(crate) struct NormalizeZeroLiterals;
 
-impl AnalyzerRule for WrittenZeros {
+impl AnalyzerRule for NormalizeZeroLiterals {
     fn name(&self) -> &str {
-        "written_zeros"
+        "normalize_zero_literals"
     }
 
     fn analyze(&self, plan: LogicalPlan, _config: &ConfigOptions) -> Result<LogicalPlan> {
-        all_changed(plan, |mut part| {
+        rewrite_all_exprs(plan, |mut sub_expr| {
             let mut is_changed = false;
-            for value in compared(&mut part) {
+            for value in comparison_operands(&mut sub_expr) {
                 if let Expr::Literal(ScalarValue::Float64(Some(zero)), _) = value
                     && *zero == 0.0
                     && zero.is_sign_negative()
@@ -45,83 +52,87 @@ impl AnalyzerRule for WrittenZeros {
                     is_changed = true;
                 }
             }
-            Transformed::new_transformed(part, is_changed)
+            Transformed::new_transformed(sub_expr, is_changed)
         })
     }
 }
 
-/// The rule for keys; for plans whose types are agreed on.
+/// Analyzer rule that normalizes zeros in sort and window keys. Runs after type coercion.
 #[derive(Debug)]
-pub(crate) struct OneZeroInKeys;
+pub(crate) struct NormalizeZeroKeys;
 
-impl AnalyzerRule for OneZeroInKeys {
+impl AnalyzerRule for NormalizeZeroKeys {
     fn name(&self) -> &str {
-        "one_zero_in_keys"
+        "normalize_zero_keys"
     }
 
     fn analyze(&self, plan: LogicalPlan, _config: &ConfigOptions) -> Result<LogicalPlan> {
-        let plan = all_changed_by_type(plan, |mut part, schema| {
-            let Expr::WindowFunction(window) = &mut part else { return Ok(Transformed::no(part)) };
+        let plan = rewrite_all_exprs_with_schema(plan, |mut sub_expr, schema| {
+            let Expr::WindowFunction(window) = &mut sub_expr else { return Ok(Transformed::no(sub_expr)) };
             let WindowFunctionParams { args, distinct, partition_by, order_by, .. } = &mut window.params;
             let distinct = args.iter_mut().filter(|_| *distinct);
             let is_changed = add_zero(distinct.chain(partition_by).chain(order_by.iter_mut().map(|key| &mut key.expr)), schema);
-            Ok(Transformed::new_transformed(part, is_changed))
+            Ok(Transformed::new_transformed(sub_expr, is_changed))
         })?;
-        let plan = plan.transform_up_with_subqueries(|mut step| {
-            match &mut step {
+        let plan = plan.transform_up_with_subqueries(|mut plan_node| {
+            match &mut plan_node {
                 LogicalPlan::Sort(sort) => {
-                    // Rows that the last key finds equal may come in any order.
+                    // Skip the last key, since rows that tie on it may come in any order.
                     let is_changed = add_zero(sort.expr.iter_mut().rev().skip(1).map(|key| &mut key.expr), sort.input.schema());
-                    Ok(Transformed::new_transformed(step, is_changed))
+                    Ok(Transformed::new_transformed(plan_node, is_changed))
                 }
                 LogicalPlan::Distinct(Distinct::On(DistinctOn { on_expr, sort_expr: Some(order), input, .. })) => {
                     let keys = order.iter_mut().rev().skip(1).map(|key| &mut key.expr).filter(|key| !on_expr.contains(key));
                     let is_changed = add_zero(keys, input.schema());
-                    Ok(Transformed::new_transformed(step, is_changed))
+                    Ok(Transformed::new_transformed(plan_node, is_changed))
                 }
                 LogicalPlan::Aggregate(aggregate) => {
-                    let (keys, schema) = (keys_before_others(aggregate), aggregate.input.schema().clone());
+                    let (keys, schema) = (leading_order_keys(aggregate), aggregate.input.schema().clone());
                     if keys.is_empty() {
-                        Ok(Transformed::no(step))
+                        Ok(Transformed::no(plan_node))
                     } else {
-                        changed(step, |e| e.transform_up(|part| Ok(with_zero_at(part, &keys, &schema))))
+                        rewrite_node_exprs(plan_node, |e| e.transform_up(|sub_expr| Ok(normalize_order_keys(sub_expr, &keys, &schema))))
                     }
                 }
-                _ => Ok(Transformed::no(step)),
+                _ => Ok(Transformed::no(plan_node)),
             }
         })?;
         Ok(plan.data)
     }
 }
 
-/// What any aggregate of a step is ordered by before something else; not the keys of its groups, which DataFusion must know again.
-fn keys_before_others(step: &Aggregate) -> HashSet<Expr> {
-    let orders = find_aggregate_exprs(&step.aggr_expr).into_iter().filter_map(|call| match call {
+/// Returns the non-final `ORDER BY` keys of a node's aggregate functions. Group keys are excluded,
+/// because DataFusion must still recognize them.
+fn leading_order_keys(aggregate: &Aggregate) -> HashSet<Expr> {
+    let orders = find_aggregate_exprs(&aggregate.aggr_expr).into_iter().filter_map(|call| match call {
         Expr::AggregateFunction(call) => Some(call.params.order_by),
         _ => None,
     });
-    orders.flat_map(|order| order.into_iter().rev().skip(1)).map(|key| key.expr).filter(|key| !step.group_expr.contains(key)).collect()
+    orders.flat_map(|order| order.into_iter().rev().skip(1)).map(|key| key.expr).filter(|key| !aggregate.group_expr.contains(key)).collect()
 }
 
-/// Such a key gets its zero where it is the last one, too: one sort must serve all aggregates.
-fn with_zero_at(mut part: Expr, keys: &HashSet<Expr>, schema: &DFSchema) -> Transformed<Expr> {
-    let is_changed = match &mut part {
+/// Normalizes `keys` wherever they occur, even in last position, so that one sort can serve all
+/// aggregates.
+fn normalize_order_keys(mut sub_expr: Expr, keys: &HashSet<Expr>, schema: &DFSchema) -> Transformed<Expr> {
+    let is_changed = match &mut sub_expr {
         Expr::AggregateFunction(AggregateFunction { params, .. }) if !params.distinct => {
             add_zero(params.order_by.iter_mut().map(|key| &mut key.expr).filter(|key| keys.contains(&**key)), schema)
         }
         _ => false,
     };
-    Transformed::new_transformed(part, is_changed)
+    Transformed::new_transformed(sub_expr, is_changed)
 }
 
-/// The rule for aggregates with DISTINCT. It comes after the one that makes groups of such values: these can go to the disk, know one zero
-/// only, and would not be made of an aggregate that was changed.
+/// Optimizer rule that normalizes zeros in `DISTINCT` aggregates.
+///
+/// It must run after the rule that rewrites them to `GROUP BY`. Groups can spill and already treat
+/// both zeros as equal, but that rule would not match a modified aggregate.
 #[derive(Debug)]
-pub(crate) struct OneDistinctZero;
+pub(crate) struct NormalizeDistinctZeros;
 
-impl OptimizerRule for OneDistinctZero {
+impl OptimizerRule for NormalizeDistinctZeros {
     fn name(&self) -> &str {
-        "one_distinct_zero"
+        "normalize_distinct_zeros"
     }
 
     fn apply_order(&self) -> Option<ApplyOrder> {
@@ -131,26 +142,26 @@ impl OptimizerRule for OneDistinctZero {
     fn rewrite(&self, plan: LogicalPlan, _config: &dyn OptimizerConfig) -> Result<Transformed<LogicalPlan>> {
         let LogicalPlan::Aggregate(aggregate) = &plan else { return Ok(Transformed::no(plan)) };
         let schema = aggregate.input.schema().clone();
-        let with_zero = |mut part: Expr| {
-            let is_changed = match &mut part {
-                // Its order too: that may name nothing but its values.
-                Expr::AggregateFunction(AggregateFunction { params, .. }) if params.distinct && !params.args.iter().any(has_zero) => {
+        let normalize = |mut sub_expr: Expr| {
+            let is_changed = match &mut sub_expr {
+                // Rewrite `ORDER BY` too: with `DISTINCT` it may refer only to the arguments.
+                Expr::AggregateFunction(AggregateFunction { params, .. }) if params.distinct && !params.args.iter().any(is_normalized) => {
                     add_zero(params.args.iter_mut().take(1).chain(params.order_by.iter_mut().map(|key| &mut key.expr)), &schema)
                 }
                 _ => false,
             };
-            Ok(Transformed::new_transformed(part, is_changed))
+            Ok(Transformed::new_transformed(sub_expr, is_changed))
         };
-        changed(plan, |e| e.transform_up(with_zero))
+        rewrite_node_exprs(plan, |e| e.transform_up(normalize))
     }
 }
 
-/// Whether an earlier pass has added it.
-fn has_zero(value: &Expr) -> bool {
+/// Returns whether an earlier pass has already added zero.
+fn is_normalized(value: &Expr) -> bool {
     matches!(value, Expr::BinaryExpr(BinaryExpr { op: Operator::Plus, right, .. }) if **right == lit(0.0_f64) || **right == lit(0.0_f32))
 }
 
-/// -0.0 + 0.0 is 0.0. Whether any of the keys is a float.
+/// Adds `0.0` to each float key, which turns `-0.0` into `0.0`. Returns whether any key changed.
 fn add_zero<'a>(keys: impl Iterator<Item = &'a mut Expr>, schema: &DFSchema) -> bool {
     let mut is_changed = false;
     for key in keys {
@@ -165,13 +176,14 @@ fn add_zero<'a>(keys: impl Iterator<Item = &'a mut Expr>, schema: &DFSchema) -> 
     is_changed
 }
 
-/// The rule for lists. It comes after those that make them.
+/// Optimizer rule that completes the zeros in `IN` lists. Runs after the rules that build such
+/// lists.
 #[derive(Debug)]
-pub(crate) struct BothZeros;
+pub(crate) struct ExpandInListZeros;
 
-impl OptimizerRule for BothZeros {
+impl OptimizerRule for ExpandInListZeros {
     fn name(&self) -> &str {
-        "both_zeros"
+        "expand_in_list_zeros"
     }
 
     fn apply_order(&self) -> Option<ApplyOrder> {
@@ -179,20 +191,20 @@ impl OptimizerRule for BothZeros {
     }
 
     fn rewrite(&self, plan: LogicalPlan, _config: &dyn OptimizerConfig) -> Result<Transformed<LogicalPlan>> {
-        changed(plan, |e| e.transform_up(|part| Ok(with_both(part))))
+        rewrite_node_exprs(plan, |e| e.transform_up(|sub_expr| Ok(add_opposite_zero(sub_expr))))
     }
 }
 
-/// A list that has one of the zeros gets the other.
-fn with_both(part: Expr) -> Transformed<Expr> {
-    let Expr::InList(InList { expr, mut list, negated }) = part else { return Transformed::no(part) };
-    let missing = list.iter().filter_map(other_zero).find(|other| !list.contains(other));
+/// Adds the opposite zero to a list that contains only one of them.
+fn add_opposite_zero(sub_expr: Expr) -> Transformed<Expr> {
+    let Expr::InList(InList { expr, mut list, negated }) = sub_expr else { return Transformed::no(sub_expr) };
+    let missing = list.iter().filter_map(opposite_zero).find(|other| !list.contains(other));
     let is_changed = missing.is_some();
     list.extend(missing);
     Transformed::new_transformed(Expr::InList(InList { expr, list, negated }), is_changed)
 }
 
-fn other_zero(value: &Expr) -> Option<Expr> {
+fn opposite_zero(value: &Expr) -> Option<Expr> {
     match value.as_literal()? {
         ScalarValue::Float64(Some(zero)) if *zero == 0.0 => Some(lit(-*zero)),
         ScalarValue::Float32(Some(zero)) if *zero == 0.0 => Some(lit(-*zero)),

@@ -1,11 +1,17 @@
-//! Orders of several columns that DataFusion takes rows to have, and leaves out the sort for (datafusion-physical-expr 55.2).
+//! Discards multi-column orderings that DataFusion 55.2 infers incorrectly and then uses to remove
+//! a sort (datafusion-physical-expr).
 //!
-//! - Behind a key nothing more needs to be sorted. But of the key of groups it keeps the place and not the column: in `SELECT count(*), v`
-//!   the count is taken for it (`projected_constraints`).
-//! - A hash join gives its rows in the order of one input, and to DataFusion within that in the order of the other. That is not so where
-//!   rows of the first are equal in their order (`join_suffix`).
+//! - Sort keys after a unique key are redundant, but a projection keeps the position of the group
+//!   key rather than its column (`projected_constraints`). In `SELECT count(*), v` the count is
+//!   taken for the key.
+//! - A hash join is assumed to be ordered by one input and, within that, by the other. This is
+//!   false if the first input has ties (`join_suffix`).
 //!
-//! [`FalseOrders`] has both forgotten where they begin, in plans that need such an order.
+//! `SELECT count(*) AS c, v, rank() OVER (ORDER BY count(*)) FROM (VALUES (1), (4), (2), (3)) t(v)
+//! GROUP BY v ORDER BY c, v`
+//!
+//! Stock DataFusion returns the rows unsorted by `v`. In plans that need a multi-column ordering,
+//! [`DiscardInvalidOrderings`] resets the properties where the wrong inference starts.
 
 use std::sync::Arc;
 
@@ -21,37 +27,38 @@ use datafusion::physical_plan::projection::ProjectionExec;
 use datafusion::physical_plan::sorts::sort::SortExec;
 use datafusion::physical_plan::{ChildrenPropertiesMode, ExecutionPlan, ExecutionPlanProperties, ReplaceChildrenOptions};
 
-use crate::corrections::forget::ForgetExec;
+use crate::corrections::forget::ResetPropertiesExec;
 
-type Step = Arc<dyn ExecutionPlan>;
+type PlanRef = Arc<dyn ExecutionPlan>;
 
-/// The optimizer rule. It comes when the joins have chosen their sides, and before sorts are placed.
+/// Physical optimizer rule that discards invalid orderings. Runs after join selection and before
+/// sorts are placed.
 #[derive(Debug)]
-pub(crate) struct FalseOrders;
+pub(crate) struct DiscardInvalidOrderings;
 
-impl PhysicalOptimizerRule for FalseOrders {
-    fn optimize(&self, plan: Step, _config: &ConfigOptions) -> Result<Step> {
-        if !plan.exists(|step| Ok(columns_in_order(step) > 1))? {
+impl PhysicalOptimizerRule for DiscardInvalidOrderings {
+    fn optimize(&self, plan: PlanRef, _config: &ConfigOptions) -> Result<PlanRef> {
+        if !plan.exists(|operator| Ok(ordering_len(operator) > 1))? {
             return Ok(plan);
         }
-        let keys_mislead = plan.exists(|step| Ok(misplaces_a_key(step)))?;
-        let plan = plan.transform_up(|step| {
-            if keys_mislead && step.downcast_ref::<AggregateExec>().is_some_and(gives_groups) {
-                return Ok(Transformed::yes(Arc::new(ForgetExec::new(step)) as Step));
+        let has_invalid_key = plan.exists(|operator| Ok(reports_invalid_key(operator)))?;
+        let plan = plan.transform_up(|operator| {
+            if has_invalid_key && operator.downcast_ref::<AggregateExec>().is_some_and(emits_final_groups) {
+                return Ok(Transformed::yes(Arc::new(ResetPropertiesExec::new(operator)) as PlanRef));
             }
-            let Some(join) = step.downcast_ref::<HashJoinExec>() else { return Ok(Transformed::no(step)) };
-            let has_order = |step: &Step| Ok(step.output_ordering().is_some() || columns_in_order(step) > 0);
+            let Some(join) = operator.downcast_ref::<HashJoinExec>() else { return Ok(Transformed::no(operator)) };
+            let has_order = |operator: &PlanRef| Ok(operator.output_ordering().is_some() || ordering_len(operator) > 0);
             if !matches!(join.join_type(), JoinType::Inner | JoinType::Right) || !join.left().exists(has_order)? {
-                return Ok(Transformed::no(step));
+                return Ok(Transformed::no(operator));
             }
-            let inputs = vec![Arc::new(ForgetExec::new(join.left().clone())) as Step, join.right().clone()];
-            step.replace_children(inputs, ReplaceChildrenOptions::new(ChildrenPropertiesMode::Recompute)).map(Transformed::yes)
+            let inputs = vec![Arc::new(ResetPropertiesExec::new(join.left().clone())) as PlanRef, join.right().clone()];
+            operator.replace_children(inputs, ReplaceChildrenOptions::new(ChildrenPropertiesMode::Recompute)).map(Transformed::yes)
         })?;
         Ok(plan.data)
     }
 
     fn name(&self) -> &str {
-        "FalseOrders"
+        "DiscardInvalidOrderings"
     }
 
     fn schema_check(&self) -> bool {
@@ -59,35 +66,35 @@ impl PhysicalOptimizerRule for FalseOrders {
     }
 }
 
-/// By how many columns a step sorts its rows, or needs them sorted.
-fn columns_in_order(step: &Step) -> usize {
-    let sorted = step.downcast_ref::<SortExec>().map(|sort| sort.expr().len());
-    let needed = step.required_input_ordering().into_iter().flatten().map(|order| order.first().len());
-    needed.chain(sorted).max().unwrap_or(0)
+/// Returns the length of the longest ordering that an operator sorts by or requires.
+fn ordering_len(operator: &PlanRef) -> usize {
+    let sorted = operator.downcast_ref::<SortExec>().map(|sort| sort.expr().len());
+    let required = operator.required_input_ordering().into_iter().flatten().map(|order| order.first().len());
+    required.chain(sorted).max().unwrap_or(0)
 }
 
-fn gives_groups(aggregate: &AggregateExec) -> bool {
+fn emits_final_groups(aggregate: &AggregateExec) -> bool {
     *aggregate.mode() != AggregateMode::Partial && !aggregate.group_expr().is_empty()
 }
 
-/// Whether columns of a step are taken for a key that are no copies of one.
-fn misplaces_a_key(step: &Step) -> bool {
-    let (values, own_key): (Vec<&Arc<dyn PhysicalExpr>>, _) = if let Some(projection) = step.downcast_ref::<ProjectionExec>() {
+/// Returns whether an operator reports a key whose columns are not copies of a key of its input.
+fn reports_invalid_key(operator: &PlanRef) -> bool {
+    let (values, group_key_len): (Vec<&Arc<dyn PhysicalExpr>>, _) = if let Some(projection) = operator.downcast_ref::<ProjectionExec>() {
         (projection.expr().iter().map(|column| &column.expr).collect(), None)
-    } else if let Some(aggregate) = step.downcast_ref::<AggregateExec>() {
+    } else if let Some(aggregate) = operator.downcast_ref::<AggregateExec>() {
         let groups = aggregate.group_expr().expr();
         (groups.iter().map(|(value, _)| value).collect(), Some(groups.len()))
     } else {
         return false;
     };
-    let copied = |place: &usize| Some(values.get(*place)?.downcast_ref::<Column>()?.index());
-    keys_of(step).filter(|key| Some(key.len()) != own_key).any(|key| {
-        let copies: Vec<usize> = key.iter().filter_map(copied).collect();
-        !keys_of(step.children()[0]).any(|below| below.iter().all(|column| copies.contains(column)))
+    let source_column = |index: &usize| Some(values.get(*index)?.downcast_ref::<Column>()?.index());
+    unique_keys(operator).filter(|key| Some(key.len()) != group_key_len).any(|key| {
+        let source_columns: Vec<usize> = key.iter().filter_map(source_column).collect();
+        !unique_keys(operator.children()[0]).any(|input_key| input_key.iter().all(|column| source_columns.contains(column)))
     })
 }
 
-/// The places of the columns of each.
-fn keys_of(step: &Step) -> impl Iterator<Item = &Vec<usize>> {
-    step.equivalence_properties().constraints().iter().map(|(Constraint::PrimaryKey(key) | Constraint::Unique(key))| key)
+/// Returns the column indices of each unique key.
+fn unique_keys(operator: &PlanRef) -> impl Iterator<Item = &Vec<usize>> {
+    operator.equivalence_properties().constraints().iter().map(|(Constraint::PrimaryKey(key) | Constraint::Unique(key))| key)
 }

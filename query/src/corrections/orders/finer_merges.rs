@@ -1,8 +1,16 @@
-//! Rows that are merged by their day are not in the order of their times, though those of each partition were.
+//! Makes a sort-preserving merge preserve the finest ordering of its input. Partitions that are
+//! sorted by time but merged by day do not yield rows in time order.
 //!
-//! DataFusion takes every order of a merge's partitions to hold behind it (datafusion-physical-plan 55.2,
-//! `SortPreservingMergeExec::compute_properties`), and leaves out the sorts above that ask for one. [`FinerMerges`] makes that true: where
-//! the partitions have an order that the merge's own follows from, it merges by that.
+//! DataFusion 55.2 assumes that every ordering of the input partitions still holds after the merge,
+//! and removes later sorts that rely on one (datafusion-physical-plan,
+//! `SortPreservingMergeExec::compute_properties`):
+//!
+//! `SELECT count(*) FROM (SELECT value, row_number() OVER (ORDER BY value) AS n FROM (SELECT value
+//! FROM generate_series(1, 40000) WHERE value % 99999 > 0 ORDER BY value > 0 LIMIT 100000)) WHERE
+//! value <> n`
+//!
+//! Stock DataFusion returns a nonzero count. [`RefineMergeKeys`] makes the assumption true by
+//! merging on the finest input ordering that implies the requested one.
 
 use std::sync::Arc;
 
@@ -14,17 +22,18 @@ use datafusion::physical_optimizer::PhysicalOptimizerRule;
 use datafusion::physical_plan::sorts::sort_preserving_merge::SortPreservingMergeExec;
 use datafusion::physical_plan::{ExecutionPlan, ExecutionPlanProperties};
 
-/// The optimizer rule. It comes right after the one that places sorts and merges.
+/// Physical optimizer rule that refines merge keys. Runs directly after the rule that places sorts
+/// and merges.
 #[derive(Debug)]
-pub(crate) struct FinerMerges;
+pub(crate) struct RefineMergeKeys;
 
-impl PhysicalOptimizerRule for FinerMerges {
+impl PhysicalOptimizerRule for RefineMergeKeys {
     fn optimize(&self, plan: Arc<dyn ExecutionPlan>, _config: &ConfigOptions) -> Result<Arc<dyn ExecutionPlan>> {
-        let plan = plan.transform_up(|step| {
-            let Some(merge) = step.downcast_ref::<SortPreservingMergeExec>() else { return Ok(Transformed::no(step)) };
-            let order = finest(merge)?;
+        let plan = plan.transform_up(|operator| {
+            let Some(merge) = operator.downcast_ref::<SortPreservingMergeExec>() else { return Ok(Transformed::no(operator)) };
+            let order = finest_ordering(merge)?;
             if order == merge.expr() {
-                return Ok(Transformed::no(step));
+                return Ok(Transformed::no(operator));
             }
             let finer = SortPreservingMergeExec::new(order.clone(), merge.input().clone()).with_fetch(merge.fetch());
             Ok(Transformed::yes(Arc::new(finer) as Arc<dyn ExecutionPlan>))
@@ -33,7 +42,7 @@ impl PhysicalOptimizerRule for FinerMerges {
     }
 
     fn name(&self) -> &str {
-        "FinerMerges"
+        "RefineMergeKeys"
     }
 
     fn schema_check(&self) -> bool {
@@ -41,19 +50,19 @@ impl PhysicalOptimizerRule for FinerMerges {
     }
 }
 
-/// The order of a merge's partitions that says most, of those from which its own follows.
-fn finest(merge: &SortPreservingMergeExec) -> Result<&LexOrdering> {
-    let known = merge.input().equivalence_properties();
-    let follows = |one: &LexOrdering, from: &LexOrdering| {
-        let mut merged = known.clone();
+/// Returns the finest ordering of the input partitions that implies the merge's own ordering.
+fn finest_ordering(merge: &SortPreservingMergeExec) -> Result<&LexOrdering> {
+    let equivalences = merge.input().equivalence_properties();
+    let is_implied = |ordering: &LexOrdering, from: &LexOrdering| {
+        let mut merged = equivalences.clone();
         merged.clear_orderings();
         merged.clear_per_partition_constants();
         merged.add_ordering(from.clone());
-        merged.ordering_satisfy(one.clone())
+        merged.ordering_satisfy(ordering.clone())
     };
     let mut finest = merge.expr();
-    for order in known.oeq_class().iter() {
-        if order != finest && follows(finest, order)? && !follows(order, finest)? {
+    for order in equivalences.oeq_class().iter() {
+        if order != finest && is_implied(finest, order)? && !is_implied(order, finest)? {
             finest = order;
         }
     }

@@ -1,11 +1,15 @@
-//! Orders that DataFusion believes in, loses or refuses.
+//! Workarounds for orderings that DataFusion 55.2 wrongly infers, loses or fails on. For example:
 //!
-//! | file | what is corrected |
+//! `SELECT x FROM (VALUES (3), (2)) t(x) WHERE x / 2 = 1 ORDER BY x`
+//!
+//! Stock DataFusion returns 3, 2.
+//!
+//! | Module | Problem |
 //! |---|---|
-//! | `opaque`, `finer_merges`, `false_orders`, `ranks` | rows that it takes to be in an order that they are not in; their numbers, which it gives no sign |
-//! | `ordered_once` | an order that says a thing twice, or does not matter |
-//! | `computed_keys` | an order by what it cannot reason about, which it refuses |
-//! | `skipped`, `distinct_limits` | `OFFSET` in a subquery; `LIMIT` above a `DISTINCT` of rows in order |
+//! | `ordering_barrier`, `merge_keys`, `invalid_orderings` | Inferred orderings that do not hold |
+//! | `ranks` | The same for ranking functions, whose results are also unsigned |
+//! | `duplicate_keys` | Duplicate or irrelevant sort keys in aggregates |
+//! | `offset_sort` | `OFFSET` in a subquery skips the wrong rows |
 
 pub(super) mod computed_keys;
 pub(super) mod distinct_limits;

@@ -1,11 +1,19 @@
-//! Keeps DataFusion from taking rows to be in an order that they are not in.
+//! Hides many-to-one expressions from DataFusion's ordering and constant inference.
 //!
-//! A filter such as `CAST(time AS DATE) = …` makes DataFusion cast the literal back and take `time` for that one value; it then
-//! leaves out the sort of an `ORDER BY time` above (datafusion-physical-expr 55.2, `CastExpr::propagate_constraints`). The same
-//! with a division of integers. And rows in order of `time` it takes to be in order of `CAST(time AS TIME)` too, which begins
-//! anew each day (`cast_expr_properties`). It does not look into functions: an expression that gives one value for several of a
-//! column is wrapped into one that does nothing, in filters; the time of day everywhere. So are AND and OR that
-//! may be NULL where rows are sorted by them: they would be taken to be in the order of their parts (`SortProperties::and_or`).
+//! For a filter such as `CAST(time AS DATE) = …` or an integer division, DataFusion 55.2 inverts
+//! the expression, concludes that the column is constant and removes a sort on it
+//! (datafusion-physical-expr, `CastExpr::propagate_constraints`):
+//!
+//! `SELECT x FROM (VALUES (3), (2)) t(x) WHERE x / 2 = 1 ORDER BY x`
+//!
+//! Stock DataFusion returns 3, 2. It does not look inside functions, so these expressions are
+//! wrapped in an identity function:
+//!
+//! - Any many-to-one expression in a filter.
+//! - `CAST(time AS TIME)` everywhere. It is assumed to preserve the order of `time`, but wraps
+//!   around every day (`cast_expr_properties`).
+//! - Nullable `AND` and `OR` in sorts and projections, which are assumed to preserve the order of
+//!   their operands (`SortProperties::and_or`).
 
 use datafusion::arrow::datatypes::{DataType, TimeUnit};
 use datafusion::common::tree_node::{Transformed, TreeNode, TreeNodeRecursion};
@@ -16,41 +24,41 @@ use datafusion::logical_expr::{BinaryExpr, Expr, ExprSchemable, LogicalPlan, Ope
 use datafusion::optimizer::optimizer::ApplyOrder;
 use datafusion::optimizer::{OptimizerConfig, OptimizerRule};
 
-use crate::expressions::changed;
-use crate::functions::unchanged::Unchanged;
+use crate::expressions::rewrite_node_exprs;
+use crate::functions::unchanged::IdentityFunction;
 
-/// Gives a session the function; the rule comes with [`HideManyToOne`].
+/// Registers the function that [`HideManyToOne`] inserts.
 pub(crate) fn register(session: &mut SessionState) {
-    Opaque.register(session);
+    OpaqueUdf.register(session);
 }
 
-/// The same value, of which DataFusion knows nothing.
-pub(crate) fn hidden(value: Expr) -> Expr {
-    Opaque.of(value)
+/// Wraps `value` in an identity function that the optimizer cannot see through.
+pub(crate) fn make_opaque(value: Expr) -> Expr {
+    OpaqueUdf.wrap(value)
 }
 
-/// Gives what it gets.
+/// Identity function that acts as an optimization barrier.
 #[derive(Debug, PartialEq, Eq, Hash)]
-struct Opaque;
+struct OpaqueUdf;
 
-impl Unchanged for Opaque {
+impl IdentityFunction for OpaqueUdf {
     const NAME: &str = "alluvium.opaque";
 }
 
-/// Wraps what gives one value for several: all of it in filters, the time of day everywhere.
+/// Optimizer rule that wraps many-to-one expressions in filters, and time-of-day casts everywhere.
 #[derive(Debug)]
 pub(crate) struct HideManyToOne;
 
 impl HideManyToOne {
-    fn hide(&self, expression: Expr, misleads: impl Fn(&Expr) -> Result<bool>) -> Result<Transformed<Expr>> {
-        expression.transform_down(|step| {
-            if matches!(&step, Expr::ScalarFunction(f) if f.name() == Opaque::NAME) {
-                return Ok(Transformed::new(step, false, TreeNodeRecursion::Jump));
+    fn hide(&self, expression: Expr, should_hide: impl Fn(&Expr) -> Result<bool>) -> Result<Transformed<Expr>> {
+        expression.transform_down(|sub_expr| {
+            if matches!(&sub_expr, Expr::ScalarFunction(f) if f.name() == OpaqueUdf::NAME) {
+                return Ok(Transformed::new(sub_expr, false, TreeNodeRecursion::Jump));
             }
-            if !misleads(&step)? || step.column_refs().is_empty() {
-                return Ok(Transformed::no(step));
+            if !should_hide(&sub_expr)? || sub_expr.column_refs().is_empty() {
+                return Ok(Transformed::no(sub_expr));
             }
-            Ok(Transformed::new(hidden(step), true, TreeNodeRecursion::Jump))
+            Ok(Transformed::new(make_opaque(sub_expr), true, TreeNodeRecursion::Jump))
         })
     }
 }
@@ -68,28 +76,30 @@ impl OptimizerRule for HideManyToOne {
         match &plan {
             LogicalPlan::Filter(filter) => {
                 let schema = filter.input.schema().clone();
-                changed(plan, |e| self.hide(e, |step| gives_one_for_several(step, &schema)))
+                rewrite_node_exprs(plan, |e| self.hide(e, |sub_expr| is_many_to_one(sub_expr, &schema)))
             }
             LogicalPlan::Projection(Projection { input, .. }) | LogicalPlan::Sort(Sort { input, .. }) => {
                 let schema = input.schema().clone();
-                changed(plan, |e| self.hide(e, |step| Ok(is_time_of_day(step) || has_three_values(step, &schema))))
+                rewrite_node_exprs(plan, |e| {
+                    self.hide(e, |sub_expr| Ok(is_time_of_day(sub_expr) || is_nullable_connective(sub_expr, &schema)))
+                })
             }
-            _ => changed(plan, |e| self.hide(e, |step| Ok(is_time_of_day(step)))),
+            _ => rewrite_node_exprs(plan, |e| self.hide(e, |sub_expr| Ok(is_time_of_day(sub_expr)))),
         }
     }
 }
 
-fn is_time_of_day(step: &Expr) -> bool {
-    matches!(step, Expr::Cast(cast) if matches!(cast.field.data_type(), DataType::Time32(_) | DataType::Time64(_)))
+fn is_time_of_day(sub_expr: &Expr) -> bool {
+    matches!(sub_expr, Expr::Cast(cast) if matches!(cast.field.data_type(), DataType::Time32(_) | DataType::Time64(_)))
 }
 
-fn has_three_values(step: &Expr, schema: &DFSchema) -> bool {
-    matches!(step, Expr::BinaryExpr(BinaryExpr { op: Operator::And | Operator::Or, .. })) && step.nullable(schema).unwrap_or(true)
+fn is_nullable_connective(sub_expr: &Expr, schema: &DFSchema) -> bool {
+    matches!(sub_expr, Expr::BinaryExpr(BinaryExpr { op: Operator::And | Operator::Or, .. })) && sub_expr.nullable(schema).unwrap_or(true)
 }
 
-fn gives_one_for_several(step: &Expr, schema: &DFSchema) -> Result<bool> {
-    Ok(match step {
-        Expr::Cast(Cast { expr, field }) => !keeps_apart(&expr.get_type(schema)?, field.data_type()),
+fn is_many_to_one(sub_expr: &Expr, schema: &DFSchema) -> Result<bool> {
+    Ok(match sub_expr {
+        Expr::Cast(Cast { expr, field }) => !is_injective_cast(&expr.get_type(schema)?, field.data_type()),
         Expr::BinaryExpr(BinaryExpr { left, op: Operator::Divide, right }) => {
             left.get_type(schema)?.is_integer() && right.get_type(schema)?.is_integer()
         }
@@ -97,11 +107,12 @@ fn gives_one_for_several(step: &Expr, schema: &DFSchema) -> Result<bool> {
     })
 }
 
-/// Whether different values stay different in a cast, as far as numbers and times are concerned: of others DataFusion
-/// draws no conclusions.
-pub(crate) fn keeps_apart(from: &DataType, to: &DataType) -> bool {
+/// Returns whether a cast maps distinct values to distinct values. Casts to non-numeric,
+/// non-temporal types other than boolean count as injective, because DataFusion infers nothing from
+/// them.
+pub(crate) fn is_injective_cast(from: &DataType, to: &DataType) -> bool {
     use DataType::*;
-    let fineness = |unit: &TimeUnit| match unit {
+    let resolution = |unit: &TimeUnit| match unit {
         TimeUnit::Second => 0,
         TimeUnit::Millisecond => 1,
         TimeUnit::Microsecond => 2,
@@ -111,7 +122,7 @@ pub(crate) fn keeps_apart(from: &DataType, to: &DataType) -> bool {
         return true;
     }
     match (from, to) {
-        (Timestamp(a, _) | Duration(a), Timestamp(b, _) | Duration(b)) => fineness(a) <= fineness(b),
+        (Timestamp(a, _) | Duration(a), Timestamp(b, _) | Duration(b)) => resolution(a) <= resolution(b),
         (Timestamp(..) | Duration(_) | Date64, Int64)
         | (Int64, Timestamp(..) | Duration(_) | Date64)
         | (Date32, Timestamp(..) | Date64) => true,
@@ -129,10 +140,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn casts_that_lose_something_are_known() {
+    fn detects_lossy_casts() {
         use DataType::*;
         let ns = Timestamp(TimeUnit::Nanosecond, None);
-        for (from, to, apart) in [
+        for (from, to, is_injective) in [
             (ns.clone(), Date32, false),
             (ns.clone(), Timestamp(TimeUnit::Second, None), false),
             (Timestamp(TimeUnit::Second, None), ns.clone(), true),
@@ -143,7 +154,7 @@ mod tests {
             (Int64, UInt64, false),
             (Float64, Boolean, false),
         ] {
-            assert_eq!(keeps_apart(&from, &to), apart, "{from} to {to}");
+            assert_eq!(is_injective_cast(&from, &to), is_injective, "{from} to {to}");
         }
     }
 }

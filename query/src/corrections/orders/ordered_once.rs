@@ -1,10 +1,13 @@
-//! `ORDER BY x, time, x`: what is ordered by already is left out.
+//! Removes duplicate and irrelevant sort keys from aggregates.
 //!
-//! DataFusion makes an aggregate of `DISTINCT ON`, and one with an order panics where a value stands twice in it
-//! (datafusion-functions-aggregate 55.2, `first_last`).
+//! DataFusion 55.2 rewrites `DISTINCT ON` to an ordered aggregate, which panics if a sort key
+//! occurs twice (datafusion-functions-aggregate, `first_last`):
 //!
-//! An aggregate that is the same in any order loses all of it. DataFusion would hand it the keys as more arguments:
-//! `count(v ORDER BY x)` leaves out rows without an `x`, and `avg` panics.
+//! `SELECT DISTINCT ON (k) k, v FROM (VALUES (1, 2)) t(k, v) ORDER BY k, v, k`
+//!
+//! Stock DataFusion panics. It also passes the sort keys of an order-insensitive aggregate as extra
+//! arguments, so `count(v ORDER BY x)` can skip rows where `x` is NULL and `avg` panics. Such
+//! aggregates lose their `ORDER BY` entirely.
 
 use datafusion::common::config::ConfigOptions;
 use datafusion::common::tree_node::{Transformed, TreeNode};
@@ -14,29 +17,30 @@ use datafusion::logical_expr::utils::merge_schema;
 use datafusion::logical_expr::{Distinct, Expr, ExprSchemable, LogicalPlan, SortExpr};
 use datafusion::optimizer::{AnalyzerRule, ApplyOrder, OptimizerConfig, OptimizerRule};
 
-use crate::expressions::changed;
+use crate::expressions::rewrite_node_exprs;
 
-/// Aggregates whose answer depends on an ORDER BY in their parentheses.
-const ORDERED: [&str; 5] = ["array_agg", "string_agg", "first_value", "last_value", "nth_value"];
+/// Aggregates whose result depends on their `ORDER BY` clause.
+const ORDER_SENSITIVE_AGGREGATES: [&str; 5] = ["array_agg", "string_agg", "first_value", "last_value", "nth_value"];
 
-/// The rule.
+/// Analyzer and optimizer rule that removes redundant sort keys.
 #[derive(Debug)]
-pub(crate) struct OrderedOnce;
+pub(crate) struct DeduplicateSortKeys;
 
-impl AnalyzerRule for OrderedOnce {
+impl AnalyzerRule for DeduplicateSortKeys {
     fn name(&self) -> &str {
-        "ordered_once"
+        "deduplicate_sort_keys"
     }
 
     fn analyze(&self, plan: LogicalPlan, _config: &ConfigOptions) -> Result<LogicalPlan> {
-        Ok(plan.transform_up_with_subqueries(ordered_once)?.data)
+        Ok(plan.transform_up_with_subqueries(remove_redundant_keys)?.data)
     }
 }
 
-/// Once more: two values may have become one, as `coalesce(x, 0)` and an `x` that is never NULL do.
-impl OptimizerRule for OrderedOnce {
+/// Runs again because simplification can make two keys equal, such as `coalesce(x, 0)` and a
+/// non-nullable `x`.
+impl OptimizerRule for DeduplicateSortKeys {
     fn name(&self) -> &str {
-        "ordered_once"
+        "deduplicate_sort_keys"
     }
 
     fn apply_order(&self) -> Option<ApplyOrder> {
@@ -45,24 +49,24 @@ impl OptimizerRule for OrderedOnce {
 
     fn rewrite(&self, plan: LogicalPlan, _config: &dyn OptimizerConfig) -> Result<Transformed<LogicalPlan>> {
         match plan {
-            LogicalPlan::Aggregate(_) => ordered_once(plan),
+            LogicalPlan::Aggregate(_) => remove_redundant_keys(plan),
             plan => Ok(Transformed::no(plan)),
         }
     }
 }
 
-fn ordered_once(step: LogicalPlan) -> Result<Transformed<LogicalPlan>> {
-    if let LogicalPlan::Distinct(Distinct::On(mut distinct)) = step {
+fn remove_redundant_keys(plan_node: LogicalPlan) -> Result<Transformed<LogicalPlan>> {
+    if let LogicalPlan::Distinct(Distinct::On(mut distinct)) = plan_node {
         let schema = distinct.input.schema().clone();
-        let is_changed = distinct.sort_expr.as_mut().is_some_and(|order| without_repeats(order, &schema));
+        let is_changed = distinct.sort_expr.as_mut().is_some_and(|order| dedup_sort_keys(order, &schema));
         return Ok(Transformed::new_transformed(LogicalPlan::Distinct(Distinct::On(distinct)), is_changed));
     }
-    let schema = merge_schema(&step.inputs());
-    changed(step, |e| {
-        e.transform_up(|part| match part {
+    let schema = merge_schema(&plan_node.inputs());
+    rewrite_node_exprs(plan_node, |e| {
+        e.transform_up(|expr| match expr {
             Expr::AggregateFunction(mut call) => {
-                let is_changed = match ORDERED.contains(&call.func.name()) || call.func.supports_within_group_clause() {
-                    true => without_repeats(&mut call.params.order_by, &schema),
+                let is_changed = match ORDER_SENSITIVE_AGGREGATES.contains(&call.func.name()) || call.func.supports_within_group_clause() {
+                    true => dedup_sort_keys(&mut call.params.order_by, &schema),
                     false => !std::mem::take(&mut call.params.order_by).is_empty(),
                 };
                 Ok(Transformed::new_transformed(Expr::AggregateFunction(call), is_changed))
@@ -72,24 +76,24 @@ fn ordered_once(step: LogicalPlan) -> Result<Transformed<LogicalPlan>> {
     })
 }
 
-/// Whether anything was left out.
-pub(crate) fn without_repeats(order: &mut Vec<SortExpr>, schema: &DFSchema) -> bool {
-    let before = order.len();
-    let mut seen: Vec<Expr> = Vec::with_capacity(before);
-    order.retain(|by| {
-        let by = without_casts(by.expr.clone().unalias(), schema);
-        let is_new = !seen.contains(&by);
-        seen.push(by);
+/// Removes repeated keys from `order`. Returns whether any were removed.
+pub(crate) fn dedup_sort_keys(order: &mut Vec<SortExpr>, schema: &DFSchema) -> bool {
+    let original_len = order.len();
+    let mut seen: Vec<Expr> = Vec::with_capacity(original_len);
+    order.retain(|key| {
+        let key = strip_noop_casts(key.expr.clone().unalias(), schema);
+        let is_new = !seen.contains(&key);
+        seen.push(key);
         is_new
     });
-    order.len() < before
+    order.len() < original_len
 }
 
-/// The value without casts to the type that it has: the planner leaves them out.
-fn without_casts(value: Expr, schema: &DFSchema) -> Expr {
+/// Strips casts to the operand's own type, as the physical planner does.
+fn strip_noop_casts(value: Expr, schema: &DFSchema) -> Expr {
     match value {
-        Expr::Cast(Cast { expr, field }) if expr.get_type(schema).is_ok_and(|kind| kind == *field.data_type()) => {
-            without_casts(*expr, schema)
+        Expr::Cast(Cast { expr, field }) if expr.get_type(schema).is_ok_and(|data_type| data_type == *field.data_type()) => {
+            strip_noop_casts(*expr, schema)
         }
         value => value,
     }

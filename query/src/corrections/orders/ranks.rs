@@ -1,10 +1,15 @@
-//! Rows are not taken to be in the order of their `row_number` or `rank`.
+//! Ranking window functions that return signed integers and declare no output ordering.
 //!
-//! They are, in each partition, beside the order of the window. DataFusion takes both to hold behind a merge by one of them, and no merge
-//! can make that true (see `finer_merges`).
+//! In DataFusion 55.2 `row_number`, `rank`, `dense_rank` and `ntile` are unsigned. Subtracting two
+//! ranks can then overflow, and mixing one with a signed integer yields a decimal:
 //!
-//! These numbers, and those of `ntile`, have a sign here. DataFusion's have none: one less another would be an error, and
-//! `(row_number() OVER (…) - 1) / 10` a decimal with places.
+//! `SELECT (row_number() OVER () - 1) / 10 FROM generate_series(1, 2)`
+//!
+//! Stock DataFusion returns 0.0000 and 0.1000 instead of 0 twice.
+//!
+//! DataFusion also declares each partition ordered by the rank, in addition to the window's
+//! ordering. It assumes that both still hold after merging by one of them, which no merge can
+//! guarantee (see `merge_keys`).
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -19,19 +24,19 @@ use datafusion::logical_expr::function::{PartitionEvaluatorArgs, WindowUDFFieldA
 use datafusion::logical_expr::{Documentation, LimitEffect, PartitionEvaluator, Signature, WindowUDF, WindowUDFImpl};
 use datafusion::physical_plan::PhysicalExpr;
 
-/// Takes the place of DataFusion's functions in a session.
+/// Replaces DataFusion's ranking functions.
 pub(crate) fn register(session: &mut SessionState) {
     for name in ["row_number", "rank", "dense_rank", "percent_rank", "ntile"] {
-        let inner = session.udwf(name).expect("DataFusion has this function");
-        session.register_udwf(Arc::new(WindowUDF::new_from_impl(Unordered(inner)))).expect("a session takes functions");
+        let inner = session.udwf(name).expect("built-in function should be registered");
+        session.register_udwf(Arc::new(WindowUDF::new_from_impl(RankingUdwf(inner)))).expect("registering a function cannot fail");
     }
 }
 
-/// The same function without `sort_options`, and with a sign.
+/// Wraps a ranking function to omit `sort_options` and return a signed integer.
 #[derive(Debug, PartialEq, Eq, Hash)]
-struct Unordered(Arc<WindowUDF>);
+struct RankingUdwf(Arc<WindowUDF>);
 
-impl WindowUDFImpl for Unordered {
+impl WindowUDFImpl for RankingUdwf {
     fn name(&self) -> &str {
         self.0.name()
     }
@@ -41,12 +46,12 @@ impl WindowUDFImpl for Unordered {
     }
 
     fn partition_evaluator(&self, args: PartitionEvaluatorArgs) -> Result<Box<dyn PartitionEvaluator>> {
-        Ok(Box::new(Signed(self.0.inner().partition_evaluator(args)?)))
+        Ok(Box::new(SignedEvaluator(self.0.inner().partition_evaluator(args)?)))
     }
 
     fn field(&self, args: WindowUDFFieldArgs) -> Result<FieldRef> {
         let field = self.0.inner().field(args)?;
-        Ok(Arc::new(field.as_ref().clone().with_data_type(signed(field.data_type()).clone())))
+        Ok(Arc::new(field.as_ref().clone().with_data_type(signed_type(field.data_type()).clone())))
     }
 
     fn limit_effect(&self, args: &[Arc<dyn PhysicalExpr>]) -> LimitEffect {
@@ -58,18 +63,18 @@ impl WindowUDFImpl for Unordered {
     }
 }
 
-fn signed(kind: &DataType) -> &DataType {
-    if *kind == DataType::UInt64 { &DataType::Int64 } else { kind }
+fn signed_type(data_type: &DataType) -> &DataType {
+    if *data_type == DataType::UInt64 { &DataType::Int64 } else { data_type }
 }
 
-fn with_sign(numbers: &ArrayRef) -> Result<ArrayRef> {
-    Ok(cast(numbers, signed(numbers.data_type()))?)
+fn cast_to_signed(numbers: &ArrayRef) -> Result<ArrayRef> {
+    Ok(cast(numbers, signed_type(numbers.data_type()))?)
 }
 
 #[derive(Debug)]
-struct Signed(Box<dyn PartitionEvaluator>);
+struct SignedEvaluator(Box<dyn PartitionEvaluator>);
 
-impl PartitionEvaluator for Signed {
+impl PartitionEvaluator for SignedEvaluator {
     fn evaluate(&mut self, values: &[ArrayRef], range: &Range<usize>) -> Result<ScalarValue> {
         Ok(match self.0.evaluate(values, range)? {
             ScalarValue::UInt64(number) => ScalarValue::Int64(number.map(u64::cast_signed)),
@@ -78,11 +83,11 @@ impl PartitionEvaluator for Signed {
     }
 
     fn evaluate_all(&mut self, values: &[ArrayRef], rows: usize) -> Result<ArrayRef> {
-        with_sign(&self.0.evaluate_all(values, rows)?)
+        cast_to_signed(&self.0.evaluate_all(values, rows)?)
     }
 
     fn evaluate_all_with_rank(&self, rows: usize, peers: &[Range<usize>]) -> Result<ArrayRef> {
-        with_sign(&self.0.evaluate_all_with_rank(rows, peers)?)
+        cast_to_signed(&self.0.evaluate_all_with_rank(rows, peers)?)
     }
 
     fn is_causal(&self) -> bool {

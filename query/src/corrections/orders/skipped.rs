@@ -1,8 +1,14 @@
-//! `ORDER BY … OFFSET n` in a subquery skips the first rows of that order, though nobody asks for an order above.
+//! Keeps the sort below an `OFFSET` in a subquery.
 //!
-//! DataFusion keeps a sort below a limit that says how many rows it wants; one that only skips some loses it where the column that it
-//! sorts by goes no further, and puts an order from above below the limit (datafusion-physical-optimizer 55.2, `EnsureRequirements`).
-//! [`SkippedInOrder`] says that the order is needed, and that no other may go below; DataFusion takes these steps away again at the end.
+//! DataFusion 55.2 keeps a sort below a limit with a fetch count. Below a limit that only skips
+//! rows, it drops the sort if the sort column is not used further up, and pushes an outer ordering
+//! below the limit (datafusion-physical-optimizer, `EnsureRequirements`):
+//!
+//! `SELECT x FROM (SELECT x FROM (VALUES (1), (2), (3)) t(x) ORDER BY x OFFSET 1) ORDER BY x DESC`
+//!
+//! Stock DataFusion returns 2, 1 instead of 3, 2. [`PreserveOffsetSort`] inserts
+//! `OutputRequirementExec` operators that require the inner ordering and block other orderings.
+//! DataFusion removes them at the end of optimization.
 
 use std::sync::Arc;
 
@@ -19,23 +25,27 @@ use datafusion::physical_plan::projection::ProjectionExec;
 use datafusion::physical_plan::sorts::sort::SortExec;
 use datafusion::physical_plan::{ChildrenPropertiesMode, ExecutionPlan, ReplaceChildrenOptions};
 
-/// The optimizer rule. It comes right after the one that notes what the whole answer needs.
+/// Physical optimizer rule that pins the sort below an `OFFSET`. Runs directly after
+/// `OutputRequirements`.
 #[derive(Debug)]
-pub(crate) struct SkippedInOrder;
+pub(crate) struct PreserveOffsetSort;
 
-impl PhysicalOptimizerRule for SkippedInOrder {
+impl PhysicalOptimizerRule for PreserveOffsetSort {
     fn optimize(&self, plan: Arc<dyn ExecutionPlan>, _config: &ConfigOptions) -> Result<Arc<dyn ExecutionPlan>> {
-        let plan = plan.transform_up(|step| match step.downcast_ref::<GlobalLimitExec>() {
-            Some(limit) if limit.skip() > 0 && limit.fetch().is_none() => Ok(below(step, in_order)?.update_data(apart)),
-            // Right below it a sort would keep as many rows as it gives, and not those that it skips too (`pushdown_sorts`).
-            Some(limit) if limit.skip() > 0 => below(step, in_order),
-            _ => limited_apart(step),
+        let plan = plan.transform_up(|operator| match operator.downcast_ref::<GlobalLimitExec>() {
+            Some(limit) if limit.skip() > 0 && limit.fetch().is_none() => {
+                Ok(map_input(operator, require_sort)?.update_data(block_sort_pushdown))
+            }
+            // A sort directly below this limit would keep only `fetch` rows instead of
+            // `skip + fetch` (`pushdown_sorts`).
+            Some(limit) if limit.skip() > 0 => map_input(operator, require_sort),
+            _ => add_explicit_limit(operator),
         })?;
         Ok(plan.data)
     }
 
     fn name(&self) -> &str {
-        "SkippedInOrder"
+        "PreserveOffsetSort"
     }
 
     fn schema_check(&self) -> bool {
@@ -43,39 +53,42 @@ impl PhysicalOptimizerRule for SkippedInOrder {
     }
 }
 
-/// A sort above skipped rows that turns out not to be needed is left out with its limit (`pushdown_sorts`): that gets a step of its own.
-fn limited_apart(step: Arc<dyn ExecutionPlan>) -> Result<Transformed<Arc<dyn ExecutionPlan>>> {
-    let skips = |step: &Arc<dyn ExecutionPlan>| Ok(step.downcast_ref::<GlobalLimitExec>().is_some_and(|limit| limit.skip() > 0));
-    match step.downcast_ref::<SortExec>().and_then(SortExec::fetch) {
-        Some(rows) if step.exists(skips)? => Ok(Transformed::yes(Arc::new(GlobalLimitExec::new(step, 0, Some(rows))))),
-        _ => Ok(Transformed::no(step)),
+/// Adds an explicit limit to a top-k sort above an `OFFSET`. If the sort turns out to be redundant,
+/// it is removed together with its own limit (`pushdown_sorts`).
+fn add_explicit_limit(operator: Arc<dyn ExecutionPlan>) -> Result<Transformed<Arc<dyn ExecutionPlan>>> {
+    let has_offset =
+        |operator: &Arc<dyn ExecutionPlan>| Ok(operator.downcast_ref::<GlobalLimitExec>().is_some_and(|limit| limit.skip() > 0));
+    match operator.downcast_ref::<SortExec>().and_then(SortExec::fetch) {
+        Some(fetch) if operator.exists(has_offset)? => Ok(Transformed::yes(Arc::new(GlobalLimitExec::new(operator, 0, Some(fetch))))),
+        _ => Ok(Transformed::no(operator)),
     }
 }
 
-/// Keeps other orders above: every step has the order of a constant, and no order goes below one that needs another.
-fn apart(step: Arc<dyn ExecutionPlan>) -> Arc<dyn ExecutionPlan> {
+/// Blocks sort pushdown by requiring an ordering on a constant. Every input satisfies it, and no
+/// sort is pushed below a different requirement.
+fn block_sort_pushdown(operator: Arc<dyn ExecutionPlan>) -> Arc<dyn ExecutionPlan> {
     let constant = PhysicalSortRequirement::new(lit(0_i64), Some(SortOptions::default()));
     let order = OrderingRequirements::new(LexRequirement::from([constant]));
-    Arc::new(OutputRequirementExec::new(step, Some(order), Distribution::UnspecifiedDistribution, None))
+    Arc::new(OutputRequirementExec::new(operator, Some(order), Distribution::UnspecifiedDistribution, None))
 }
 
-/// Has the sort below projections needed.
-fn in_order(step: Arc<dyn ExecutionPlan>) -> Result<Transformed<Arc<dyn ExecutionPlan>>> {
-    if let Some(sort) = step.downcast_ref::<SortExec>() {
-        let (order, rows) = (OrderingRequirements::from(sort.expr().clone()), sort.fetch());
-        return Ok(Transformed::yes(Arc::new(OutputRequirementExec::new(step, Some(order), Distribution::SinglePartition, rows))));
+/// Marks the ordering of the sort below any projections as required.
+fn require_sort(operator: Arc<dyn ExecutionPlan>) -> Result<Transformed<Arc<dyn ExecutionPlan>>> {
+    if let Some(sort) = operator.downcast_ref::<SortExec>() {
+        let (order, fetch) = (OrderingRequirements::from(sort.expr().clone()), sort.fetch());
+        return Ok(Transformed::yes(Arc::new(OutputRequirementExec::new(operator, Some(order), Distribution::SinglePartition, fetch))));
     }
-    if step.is::<ProjectionExec>() { below(step, in_order) } else { Ok(Transformed::no(step)) }
+    if operator.is::<ProjectionExec>() { map_input(operator, require_sort) } else { Ok(Transformed::no(operator)) }
 }
 
-/// A step over its changed input.
-fn below(
-    step: Arc<dyn ExecutionPlan>,
+/// Applies `change` to the first input of an operator.
+fn map_input(
+    operator: Arc<dyn ExecutionPlan>,
     change: impl Fn(Arc<dyn ExecutionPlan>) -> Result<Transformed<Arc<dyn ExecutionPlan>>>,
 ) -> Result<Transformed<Arc<dyn ExecutionPlan>>> {
-    let input = change(step.children()[0].clone())?;
+    let input = change(operator.children()[0].clone())?;
     if !input.transformed {
-        return Ok(Transformed::no(step));
+        return Ok(Transformed::no(operator));
     }
-    step.replace_children(vec![input.data], ReplaceChildrenOptions::new(ChildrenPropertiesMode::Recompute)).map(Transformed::yes)
+    operator.replace_children(vec![input.data], ReplaceChildrenOptions::new(ChildrenPropertiesMode::Recompute)).map(Transformed::yes)
 }

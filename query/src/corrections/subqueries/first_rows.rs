@@ -1,8 +1,14 @@
-//! `(SELECT v FROM phone p WHERE p.device_id = d.device_id ORDER BY time DESC LIMIT 1)`: the first rows for each row around.
+//! Supports `LIMIT` in correlated subqueries, such as a lookup of the latest value per device.
 //!
-//! DataFusion makes a join of a subquery that depends on the rows around it, and cannot where that ends in `LIMIT` (datafusion-optimizer 55.2,
-//! `PullUpCorrelatedExpr`). Here the first rows are found for each value of what is compared by `=`, and that is compared afterwards. A
-//! subquery that compares in another way stays as it is.
+//! DataFusion 55.2 cannot decorrelate a subquery that ends in `LIMIT` (datafusion-optimizer,
+//! `PullUpCorrelatedExpr`):
+//!
+//! `WITH t(k, v) AS (VALUES (1, 2)) SELECT (SELECT v FROM t q WHERE q.k = p.k ORDER BY v LIMIT 1)
+//! FROM t p`
+//!
+//! Stock DataFusion fails with "Physical plan does not support logical expression ScalarSubquery".
+//! Here the limit is applied per value of the equality keys, and the correlated predicate moves
+//! above it. Subqueries with other kinds of correlation are left unchanged.
 
 use std::sync::Arc;
 
@@ -17,120 +23,129 @@ use datafusion::logical_expr::{
     Projection, SkipType, SortExpr, Subquery, WindowFrame, lit,
 };
 
-use crate::corrections::names::same_names::{equated, lateral_of};
-use crate::expressions::changed;
+use crate::corrections::names::same_names::{as_correlated_equality, as_lateral_subquery};
+use crate::expressions::rewrite_node_exprs;
 
-/// What is compared and a row's place are called so, with numbers; names that are written have no control character.
-const KEY: &str = "\u{1}first_of";
-const PLACE: &str = "\u{1}place";
+/// Generated names for the correlation keys and the row number. The control character keeps them
+/// distinct from user-written names.
+const KEY_PREFIX: &str = "\u{1}limit_key";
+const ROW_NUMBER_ALIAS: &str = "\u{1}row_number";
 
-/// The plan with such subqueries in other words.
-pub(crate) fn for_each_key(plan: LogicalPlan, functions: &dyn FunctionRegistry) -> Result<LogicalPlan> {
-    let plan = plan.transform_up_with_subqueries(|mut step| {
+/// Rewrites each correlated subquery that ends in `LIMIT` into a form that DataFusion can
+/// decorrelate.
+pub(crate) fn rewrite_correlated_limits(plan: LogicalPlan, functions: &dyn FunctionRegistry) -> Result<LogicalPlan> {
+    let plan = plan.transform_up_with_subqueries(|mut plan_node| {
         let mut is_changed = false;
-        if let LogicalPlan::Join(join) = &mut step
-            && let Some(subquery) = lateral_of(&mut join.right)
+        if let LogicalPlan::Join(join) = &mut plan_node
+            && let Some(subquery) = as_lateral_subquery(&mut join.right)
         {
-            is_changed = as_rows(subquery, functions)?;
+            is_changed = rewrite_row_subquery(subquery, functions)?;
         }
-        let within = changed(step, |expression| {
-            expression.transform_up(|mut part| {
-                let is_changed = match &mut part {
-                    Expr::ScalarSubquery(subquery) => as_value(subquery, functions)?,
-                    Expr::InSubquery(InSubquery { subquery, .. }) => as_rows(subquery, functions)?,
+        let rewritten = rewrite_node_exprs(plan_node, |expression| {
+            expression.transform_up(|mut expr| {
+                let is_changed = match &mut expr {
+                    Expr::ScalarSubquery(subquery) => rewrite_scalar_subquery(subquery, functions)?,
+                    Expr::InSubquery(InSubquery { subquery, .. }) => rewrite_row_subquery(subquery, functions)?,
                     _ => false,
                 };
-                Ok(Transformed::new_transformed(part, is_changed))
+                Ok(Transformed::new_transformed(expr, is_changed))
             })
         })?;
-        Ok(Transformed::new_transformed(within.data, is_changed || within.transformed))
+        Ok(Transformed::new_transformed(rewritten.data, is_changed || rewritten.transformed))
     })?;
     Ok(plan.data)
 }
 
-/// Whether it was changed. DataFusion takes only an aggregate for one value.
-fn as_value(subquery: &mut Subquery, functions: &dyn FunctionRegistry) -> Result<bool> {
-    let shown = subquery.subquery.schema().columns();
-    let [shown] = &shown[..] else { return Ok(false) };
-    if subquery.subquery.max_rows().is_none_or(|rows| rows > 1) || !as_rows(subquery, functions)? {
+/// Rewrites a scalar subquery and returns whether it changed. The result is wrapped in an
+/// aggregate, which DataFusion requires of a correlated scalar subquery.
+fn rewrite_scalar_subquery(subquery: &mut Subquery, functions: &dyn FunctionRegistry) -> Result<bool> {
+    let output = subquery.subquery.schema().columns();
+    let [output] = &output[..] else { return Ok(false) };
+    if subquery.subquery.max_rows().is_none_or(|rows| rows > 1) || !rewrite_row_subquery(subquery, functions)? {
         return Ok(false);
     }
-    let only = functions.udaf("first_value")?.call(vec![Expr::Column(shown.clone())]);
-    let only = LogicalPlanBuilder::new_from_arc(subquery.subquery.clone()).aggregate(Vec::<Expr>::new(), [only])?;
-    let named = Expr::Column(only.schema().columns().swap_remove(0)).alias(&shown.name);
-    subquery.subquery = Arc::new(only.project([named])?.build()?);
+    let aggregate = functions.udaf("first_value")?.call(vec![Expr::Column(output.clone())]);
+    let aggregate = LogicalPlanBuilder::new_from_arc(subquery.subquery.clone()).aggregate(Vec::<Expr>::new(), [aggregate])?;
+    let aliased = Expr::Column(aggregate.schema().columns().swap_remove(0)).alias(&output.name);
+    subquery.subquery = Arc::new(aggregate.project([aliased])?.build()?);
     Ok(true)
 }
 
-/// Whether it was changed.
-fn as_rows(subquery: &mut Subquery, functions: &dyn FunctionRegistry) -> Result<bool> {
+/// Rewrites a subquery that returns rows. Returns whether it changed.
+fn rewrite_row_subquery(subquery: &mut Subquery, functions: &dyn FunctionRegistry) -> Result<bool> {
     let LogicalPlan::Limit(limit) = subquery.subquery.as_ref() else { return Ok(false) };
     let (SkipType::Literal(skip), FetchType::Literal(fetch)) = (limit.get_skip_type()?, limit.get_fetch_type()?) else { return Ok(false) };
-    let mut first = FirstRows { functions, skip: skip as u64, fetch: fetch.map(|rows| rows as u64), keys: Vec::new(), terms: Vec::new() };
-    let Some(rows) = first.of(&limit.input)? else { return Ok(false) };
-    let Some(compared) = conjunction(first.terms) else { return Ok(false) };
-    if looks_outside(&rows)? {
+    let mut rewriter =
+        PerKeyLimit { functions, skip: skip as u64, fetch: fetch.map(|rows| rows as u64), keys: Vec::new(), terms: Vec::new() };
+    let Some(rows) = rewriter.rewrite(&limit.input)? else { return Ok(false) };
+    let Some(correlated) = conjunction(rewriter.terms) else { return Ok(false) };
+    if has_outer_references(&rows)? {
         return Ok(false);
     }
-    let compared = LogicalPlan::Filter(Filter::try_new(compared, Arc::new(rows))?);
-    let shown = limit.input.schema().columns().into_iter().map(Expr::Column).collect();
-    subquery.subquery = Arc::new(LogicalPlan::Projection(Projection::try_new(shown, Arc::new(compared))?));
+    let correlated = LogicalPlan::Filter(Filter::try_new(correlated, Arc::new(rows))?);
+    let output = limit.input.schema().columns().into_iter().map(Expr::Column).collect();
+    subquery.subquery = Arc::new(LogicalPlan::Projection(Projection::try_new(output, Arc::new(correlated))?));
     Ok(true)
 }
 
-fn looks_outside(plan: &LogicalPlan) -> Result<bool> {
-    let looks =
-        |step: &LogicalPlan| Ok(if step.contains_outer_reference() { TreeNodeRecursion::Stop } else { TreeNodeRecursion::Continue });
-    Ok(plan.apply_with_subqueries(looks)? == TreeNodeRecursion::Stop)
+fn has_outer_references(plan: &LogicalPlan) -> Result<bool> {
+    let visit = |plan_node: &LogicalPlan| {
+        Ok(if plan_node.contains_outer_reference() { TreeNodeRecursion::Stop } else { TreeNodeRecursion::Continue })
+    };
+    Ok(plan.apply_with_subqueries(visit)? == TreeNodeRecursion::Stop)
 }
 
-fn is_subquery(part: &Expr) -> bool {
-    matches!(part, Expr::ScalarSubquery(_) | Expr::InSubquery(_) | Expr::Exists(_) | Expr::SetComparison(_))
+fn is_subquery(expr: &Expr) -> bool {
+    matches!(expr, Expr::ScalarSubquery(_) | Expr::InSubquery(_) | Expr::Exists(_) | Expr::SetComparison(_))
 }
 
-/// One `LIMIT` on its way down, and the comparisons on their way up.
-struct FirstRows<'a> {
+/// Pushes one `LIMIT` down as a per-key limit and pulls the correlated predicates up.
+struct PerKeyLimit<'a> {
     functions: &'a dyn FunctionRegistry,
     skip: u64,
     fetch: Option<u64>,
-    /// The columns that hold what is compared.
+    /// Generated columns that hold the inner operands of the correlated equalities.
     keys: Vec<Expr>,
-    /// What is asked of them and of the rows around.
+    /// Correlated predicates to apply above the limit.
     terms: Vec<Expr>,
 }
 
-impl FirstRows<'_> {
-    /// The first rows of a step for each value of the keys, with these; `None` where that cannot be said.
-    fn of(&mut self, step: &LogicalPlan) -> Result<Option<LogicalPlan>> {
-        let (input, order) = match step {
-            LogicalPlan::Projection(shown) if matches!(*shown.input, LogicalPlan::Sort(_) | LogicalPlan::Projection(_)) => {
-                return self.of(&shown.input)?.map(|input| self.shown_with_keys(shown, input)).transpose();
+impl PerKeyLimit<'_> {
+    /// Returns a plan that yields the limited rows for each key value, with the key columns
+    /// appended. Returns `None` if the plan shape is unsupported.
+    fn rewrite(&mut self, plan_node: &LogicalPlan) -> Result<Option<LogicalPlan>> {
+        let (input, order) = match plan_node {
+            LogicalPlan::Projection(projection) if matches!(*projection.input, LogicalPlan::Sort(_) | LogicalPlan::Projection(_)) => {
+                return self.rewrite(&projection.input)?.map(|input| self.project_with_keys(projection, input)).transpose();
             }
             LogicalPlan::Sort(sort) => (sort.input.as_ref(), sort.expr.as_slice()),
-            // An order further down would not hold for each key.
-            _ if step.exists(|below| Ok(matches!(below, LogicalPlan::Sort(_))))? => return Ok(None),
+            // A sort further down would not hold per key.
+            _ if plan_node.exists(|below| Ok(matches!(below, LogicalPlan::Sort(_))))? => return Ok(None),
             unordered => (unordered, [].as_slice()),
         };
         match self.with_keys(input)? {
-            Some(rows) if !self.keys.is_empty() => self.cut(rows, order).map(Some),
+            Some(rows) if !self.keys.is_empty() => self.limit_per_key(rows, order).map(Some),
             _ => Ok(None),
         }
     }
 
-    /// All rows of a step, whatever row is around, with the keys.
-    fn with_keys(&mut self, step: &LogicalPlan) -> Result<Option<LogicalPlan>> {
-        match step {
-            LogicalPlan::Filter(filter) if filter.predicate.contains_outer() => self.without_comparisons(filter),
+    /// Returns the plan without its correlated predicates and with the key columns appended.
+    fn with_keys(&mut self, plan_node: &LogicalPlan) -> Result<Option<LogicalPlan>> {
+        match plan_node {
+            LogicalPlan::Filter(filter) if filter.predicate.contains_outer() => self.extract_correlated_terms(filter),
             LogicalPlan::Filter(filter) => {
                 let Some(input) = self.with_keys(&filter.input)? else { return Ok(None) };
                 Ok(Some(LogicalPlan::Filter(Filter::try_new(filter.predicate.clone(), Arc::new(input))?)))
             }
-            LogicalPlan::Projection(shown) => self.with_keys(&shown.input)?.map(|input| self.shown_with_keys(shown, input)).transpose(),
-            // Without groups, or with sets of them, it has a row also for a key that no row has.
-            LogicalPlan::Aggregate(grouped) if !matches!(grouped.group_expr[..], [] | [Expr::GroupingSet(_), ..]) => {
-                let Some(input) = self.with_keys(&grouped.input)? else { return Ok(None) };
-                let groups = [grouped.group_expr.as_slice(), &self.keys].concat();
-                Ok(Some(LogicalPlan::Aggregate(Aggregate::try_new(Arc::new(input), groups, grouped.aggr_expr.clone())?)))
+            LogicalPlan::Projection(projection) => {
+                self.with_keys(&projection.input)?.map(|input| self.project_with_keys(projection, input)).transpose()
+            }
+            // Without group keys, or with grouping sets, an aggregate produces a row even for a key
+            // that has no input.
+            LogicalPlan::Aggregate(aggregate) if !matches!(aggregate.group_expr[..], [] | [Expr::GroupingSet(_), ..]) => {
+                let Some(input) = self.with_keys(&aggregate.input)? else { return Ok(None) };
+                let groups = [aggregate.group_expr.as_slice(), &self.keys].concat();
+                Ok(Some(LogicalPlan::Aggregate(Aggregate::try_new(Arc::new(input), groups, aggregate.aggr_expr.clone())?)))
             }
             LogicalPlan::Distinct(Distinct::All(input)) => {
                 Ok(self.with_keys(input)?.map(|input| LogicalPlan::Distinct(Distinct::All(Arc::new(input)))))
@@ -139,60 +154,66 @@ impl FirstRows<'_> {
         }
     }
 
-    fn shown_with_keys(&self, shown: &Projection, input: LogicalPlan) -> Result<LogicalPlan> {
-        Projection::try_new([shown.expr.as_slice(), &self.keys].concat(), Arc::new(input)).map(LogicalPlan::Projection)
+    fn project_with_keys(&self, projection: &Projection, input: LogicalPlan) -> Result<LogicalPlan> {
+        Projection::try_new([projection.expr.as_slice(), &self.keys].concat(), Arc::new(input)).map(LogicalPlan::Projection)
     }
 
-    fn without_comparisons(&mut self, filter: &Filter) -> Result<Option<LogicalPlan>> {
+    fn extract_correlated_terms(&mut self, filter: &Filter) -> Result<Option<LogicalPlan>> {
         let schema = filter.input.schema();
         let mut columns: Vec<Expr> = schema.columns().into_iter().map(Expr::Column).collect();
-        let mut within = Vec::new();
+        let mut uncorrelated = Vec::new();
         for term in split_conjunction(&filter.predicate) {
-            match equated(term) {
-                _ if !term.contains_outer() => within.push(term.clone()),
-                // Which columns that needs does not show.
-                _ if term.exists(|part| Ok(is_subquery(part)))? => return Ok(None),
-                // It lets all rows through, or none.
+            match as_correlated_equality(term) {
+                _ if !term.contains_outer() => uncorrelated.push(term.clone()),
+                // The columns that a nested subquery needs are not visible here.
+                _ if term.exists(|expr| Ok(is_subquery(expr)))? => return Ok(None),
+                // The term keeps either all rows or none.
                 _ if !term.any_column_refs() => self.terms.push(term.clone()),
-                Some((own, other)) => {
-                    let name = format!("{KEY}{}", self.keys.len());
-                    columns.push(as_compared(own, other, schema)?.alias(&name));
+                Some((inner_expr, outer_expr)) => {
+                    let name = format!("{KEY_PREFIX}{}", self.keys.len());
+                    columns.push(cast_to_comparison_type(inner_expr, outer_expr, schema)?.alias(&name));
                     let key = Expr::Column(Column::from_name(name));
-                    self.terms.push(key.clone().eq(other.clone()));
+                    self.terms.push(key.clone().eq(outer_expr.clone()));
                     self.keys.push(key);
                 }
                 None => return Ok(None),
             }
         }
-        let input = match conjunction(within) {
-            Some(within) => Arc::new(LogicalPlan::Filter(Filter::try_new(within, filter.input.clone())?)),
+        let input = match conjunction(uncorrelated) {
+            Some(uncorrelated) => Arc::new(LogicalPlan::Filter(Filter::try_new(uncorrelated, filter.input.clone())?)),
             None => filter.input.clone(),
         };
         Ok(Some(LogicalPlan::Projection(Projection::try_new(columns, input)?)))
     }
 
-    /// The rows that the `LIMIT` leaves of each value of the keys.
-    fn cut(&self, rows: LogicalPlan, order: &[SortExpr]) -> Result<LogicalPlan> {
+    /// Applies the limit and offset per key value.
+    fn limit_per_key(&self, rows: LogicalPlan, order: &[SortExpr]) -> Result<LogicalPlan> {
         let columns: Vec<Expr> = rows.schema().columns().into_iter().map(Expr::Column).collect();
-        // One row of each needs no sort, and the newest may be at hand.
+        // `DISTINCT ON` needs no sort and may be served from the last-value cache.
         if (self.skip, self.fetch) == (0, Some(1)) {
             let order = self.keys.iter().map(|key| key.clone().sort(true, false)).chain(order.iter().cloned()).collect();
             let first = DistinctOn::try_new(self.keys.clone(), columns, Some(order), Arc::new(rows))?;
             return Ok(LogicalPlan::Distinct(Distinct::On(first)));
         }
-        let number = Expr::from(WindowFunction::new(self.functions.udwf("row_number")?, Vec::new()));
-        let number =
-            number.partition_by(self.keys.clone()).order_by(order.to_vec()).window_frame(WindowFrame::new(None)).build()?.alias(PLACE);
-        let place = || Expr::Column(Column::from_name(PLACE));
+        let row_number = Expr::from(WindowFunction::new(self.functions.udwf("row_number")?, Vec::new()));
+        let row_number = row_number
+            .partition_by(self.keys.clone())
+            .order_by(order.to_vec())
+            .window_frame(WindowFrame::new(None))
+            .build()?
+            .alias(ROW_NUMBER_ALIAS);
+        let row_number_column = || Expr::Column(Column::from_name(ROW_NUMBER_ALIAS));
         let last = self.fetch.map_or(u64::MAX, |rows| rows.saturating_add(self.skip));
         let [skip, last] = [self.skip, last].map(|rows| lit(i64::try_from(rows).unwrap_or(i64::MAX)));
-        let is_kept = place().gt(skip).and(place().lt_eq(last));
-        LogicalPlanBuilder::from(rows).window([number])?.filter(is_kept)?.project(columns)?.build()
+        let is_kept = row_number_column().gt(skip).and(row_number_column().lt_eq(last));
+        LogicalPlanBuilder::from(rows).window([row_number])?.filter(is_kept)?.project(columns)?.build()
     }
 }
 
-/// A value in the type in which it is compared with the other: '1' and '01' are one key where that is a number.
-fn as_compared(own: &Expr, other: &Expr, schema: &DFSchema) -> Result<Expr> {
-    let (kind, _) = BinaryTypeCoercer::new(&own.get_type(schema)?, &Operator::Eq, &other.get_type(schema)?).get_input_types()?;
-    own.clone().cast_to(&kind, schema)
+/// Casts the inner operand to the comparison type, so that '1' and '01' form one key when they are
+/// compared with a number.
+fn cast_to_comparison_type(inner_expr: &Expr, outer_expr: &Expr, schema: &DFSchema) -> Result<Expr> {
+    let (data_type, _) =
+        BinaryTypeCoercer::new(&inner_expr.get_type(schema)?, &Operator::Eq, &outer_expr.get_type(schema)?).get_input_types()?;
+    inner_expr.clone().cast_to(&data_type, schema)
 }

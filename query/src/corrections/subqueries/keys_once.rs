@@ -1,7 +1,11 @@
-//! `IN`, `EXISTS` and their opposites look at each key of their subquery once.
+//! Deduplicates the subquery side of `IN`, `EXISTS` and their negations.
 //!
-//! DataFusion's hash join goes through all pairs of rows with the same key, also where it only asks whether there is one. Here a key is
-//! mostly a tag, which thousands of rows have on both sides.
+//! The hash join of DataFusion 55.2 enumerates all pairs of rows with equal keys, even in semi,
+//! anti and mark joins. Keys are usually tags here, with thousands of rows per value on both sides:
+//!
+//! `SELECT count(*) FROM range(20000) WHERE value % 2 IN (SELECT value % 2 FROM range(20000))`
+//!
+//! Stock DataFusion takes seconds, and four times as long for twice the rows.
 
 use std::sync::Arc;
 
@@ -12,13 +16,14 @@ use datafusion::logical_expr::{Aggregate, Expr, ExprSchemable, Join, LogicalPlan
 use datafusion::optimizer::optimizer::ApplyOrder;
 use datafusion::optimizer::{OptimizerConfig, OptimizerRule};
 
-/// The rule; for plans whose subqueries have become joins.
+/// Optimizer rule that groups the right side of a semi, anti or mark join by its keys. Runs after
+/// decorrelation.
 #[derive(Debug)]
-pub(crate) struct KeysOnce;
+pub(crate) struct DeduplicateSubqueryKeys;
 
-impl OptimizerRule for KeysOnce {
+impl OptimizerRule for DeduplicateSubqueryKeys {
     fn name(&self) -> &str {
-        "keys_once"
+        "deduplicate_subquery_keys"
     }
 
     fn apply_order(&self) -> Option<ApplyOrder> {
@@ -27,38 +32,42 @@ impl OptimizerRule for KeysOnce {
 
     fn rewrite(&self, plan: LogicalPlan, _config: &dyn OptimizerConfig) -> Result<Transformed<LogicalPlan>> {
         let LogicalPlan::Join(mut join) = plan else { return Ok(Transformed::no(plan)) };
-        let Some(columns) = repeated_keys(&join) else { return Ok(Transformed::no(LogicalPlan::Join(join))) };
+        let Some(columns) = keys_to_deduplicate(&join) else { return Ok(Transformed::no(LogicalPlan::Join(join))) };
         join.right = Arc::new(LogicalPlan::Aggregate(Aggregate::try_new(join.right, columns, Vec::new())?));
         Ok(Transformed::yes(LogicalPlan::Join(join)))
     }
 }
 
-/// The columns of its right input that a join looks at, if it makes no difference how often their values come, and they may come often.
-fn repeated_keys(join: &Join) -> Option<Vec<Expr>> {
-    let asks_whether = matches!(join.join_type, JoinType::LeftSemi | JoinType::LeftAnti | JoinType::LeftMark);
-    if !asks_whether || join.filter.is_some() || join.on.iter().any(|(_, key)| key.is_volatile()) {
+/// Returns the key columns of the right input if duplicates are possible there and do not affect
+/// the result.
+fn keys_to_deduplicate(join: &Join) -> Option<Vec<Expr>> {
+    let is_existence_join = matches!(join.join_type, JoinType::LeftSemi | JoinType::LeftAnti | JoinType::LeftMark);
+    if !is_existence_join || join.filter.is_some() || join.on.iter().any(|(_, key)| key.is_volatile()) {
         return None;
     }
     let schema = join.right.schema();
-    let mut places: Vec<usize> =
+    let mut indices: Vec<usize> =
         join.on.iter().flat_map(|(_, key)| key.column_refs()).map(|column| schema.maybe_index_of_column(column)).collect::<Option<_>>()?;
-    places.sort_unstable();
-    places.dedup();
-    let columns: Vec<Expr> = places.into_iter().map(|place| Expr::from(schema.qualified_field(place))).collect();
-    let is_plain = |kind: DataType| !kind.is_nested() && !kind.is_null() && !kind.is_floating();
-    let are_plain = columns.iter().all(|column| column.get_type(schema.as_ref()).is_ok_and(is_plain));
-    // A mark is named after the table of these columns, if there is one: that must not change where some are left out.
+    indices.sort_unstable();
+    indices.dedup();
+    let columns: Vec<Expr> = indices.into_iter().map(|index| Expr::from(schema.qualified_field(index))).collect();
+    let is_groupable = |data_type: DataType| !data_type.is_nested() && !data_type.is_null() && !data_type.is_floating();
+    let are_groupable = columns.iter().all(|column| column.get_type(schema.as_ref()).is_ok_and(is_groupable));
+    // The mark column takes the qualifier of these columns, which must not change when some are
+    // dropped.
     let is_one_table = schema.iter().all(|(table, _)| table == schema.qualified_field(0).0);
-    // What still looks at the rows around it has yet to become a join itself, and a group would be in the way.
-    let is_settled = join.right.all_out_ref_exprs().is_empty();
-    (!columns.is_empty() && are_plain && is_one_table && is_settled && !are_groups(&join.right)).then_some(columns)
+    // An input with outer references has yet to be decorrelated, and an aggregate would prevent
+    // that.
+    let is_decorrelated = join.right.all_out_ref_exprs().is_empty();
+    (!columns.is_empty() && are_groupable && is_one_table && is_decorrelated && !is_aggregated(&join.right)).then_some(columns)
 }
 
-/// Whether the rows are groups already: those of this rule, or mostly as few.
-fn are_groups(plan: &LogicalPlan) -> bool {
+/// Returns whether the input is already aggregated, by this rule or otherwise, and so probably has
+/// few duplicates.
+fn is_aggregated(plan: &LogicalPlan) -> bool {
     match plan {
         LogicalPlan::Aggregate(_) => true,
-        LogicalPlan::SubqueryAlias(_) | LogicalPlan::Projection(_) | LogicalPlan::Filter(_) => plan.inputs().into_iter().all(are_groups),
+        LogicalPlan::SubqueryAlias(_) | LogicalPlan::Projection(_) | LogicalPlan::Filter(_) => plan.inputs().into_iter().all(is_aggregated),
         _ => false,
     }
 }

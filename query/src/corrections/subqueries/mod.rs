@@ -1,11 +1,16 @@
-//! Subqueries, which DataFusion makes joins of.
+//! Workarounds for subquery decorrelation in DataFusion 55.2. For example:
 //!
-//! | file | what is corrected |
+//! `SELECT x FROM (VALUES (1)) t(x) WHERE x NOT IN (SELECT y FROM (VALUES (2), (NULL)) u(y)) OR x =
+//! 5`
+//!
+//! Stock DataFusion returns one row instead of none.
+//!
+//! | Module | Problem |
 //! |---|---|
-//! | `not_in` | `IN`, `EXISTS`, `ANY` and `ALL` where there is NULL |
-//! | `row_of_nothing` | the row that an aggregate has of no rows, in a subquery of each row |
-//! | `first_rows` | `LIMIT` in such a subquery, which it refuses |
-//! | `keys_once` | all pairs of rows with one key, which it goes through for `IN` and `EXISTS` |
+//! | `not_in` | NULL handling in `IN`, `EXISTS`, `ANY` and `ALL` |
+//! | `count_bug` | The row that a correlated aggregate produces for empty input |
+//! | `correlated_limit` | `LIMIT` in a correlated subquery is unsupported |
+//! | `distinct_keys` | `IN` and `EXISTS` take quadratic time on duplicate keys |
 
 pub(crate) mod first_rows;
 pub(super) mod keys_once;

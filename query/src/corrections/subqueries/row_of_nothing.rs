@@ -1,61 +1,73 @@
-//! An aggregate without GROUP BY has a row also of no rows; in a subquery that depends on the rows around it, for each of these.
+//! Rejects correlated subqueries that are affected by the count bug.
 //!
-//! As a join it has none, and DataFusion makes up for that where no more than its values are asked for (datafusion-optimizer 55.2,
-//! `PullUpCorrelatedExpr`). Where it does not, the statement is refused. So is a ROLLUP there, which has such a row too.
+//! An ungrouped aggregate produces a row even for empty input, but the join that replaces a
+//! correlated subquery does not. DataFusion 55.2 compensates only if the aggregate values are used
+//! directly (datafusion-optimizer, `PullUpCorrelatedExpr`):
+//!
+//! `WITH t(x) AS (VALUES (1)) SELECT * FROM t p, LATERAL (SELECT 'peak' AS k, max(q.x) FROM t q
+//! WHERE q.x = p.x + 1) l`
+//!
+//! Stock DataFusion returns NULL for `k` instead of 'peak'. The cases that it does not handle are
+//! rejected, as is `ROLLUP`, which also produces such a row.
 
 use datafusion::common::{Result, plan_err};
 use datafusion::logical_expr::{Expr, LogicalPlan};
 
-use crate::corrections::names::same_names::comparisons;
+use crate::corrections::names::same_names::correlated_terms;
 
-/// What a subquery stands for.
+/// The way in which the outer query uses a subquery.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Use {
+pub(crate) enum SubqueryUsage {
     /// `EXISTS` or `IN`.
     Predicate,
-    /// One value, or a `LEFT JOIN LATERAL`: NULL where it has no row.
-    Values,
-    /// A `LATERAL` without whose row there is none around it.
-    Rows,
+    /// A scalar subquery or `LEFT JOIN LATERAL`, which yields NULL if there is no row.
+    Scalar,
+    /// An inner `LATERAL` join, which drops the outer row if there is no row.
+    InnerLateral,
 }
 
-/// Refuses a subquery in which such a row would be lost or made up.
-pub(crate) fn check(subquery: &LogicalPlan, used: Use) -> Result<()> {
-    has_such_a_row(subquery, used).map(|_| ())
+/// Returns an error if decorrelation would lose or invent the row that an aggregate produces for
+/// empty input.
+pub(crate) fn ensure_no_count_bug(subquery: &LogicalPlan, usage: SubqueryUsage) -> Result<()> {
+    has_empty_input_row(subquery, usage).map(|_| ())
 }
 
-fn has_such_a_row(step: &LogicalPlan, used: Use) -> Result<bool> {
-    // What a LATERAL compares is for its own join.
-    if matches!(step, LogicalPlan::Subquery(_)) {
+fn has_empty_input_row(plan_node: &LogicalPlan, usage: SubqueryUsage) -> Result<bool> {
+    // The correlated terms of a `LATERAL` belong to its own join.
+    if matches!(plan_node, LogicalPlan::Subquery(_)) {
         return Ok(false);
     }
-    let mut gets_one = false;
-    for input in step.inputs() {
-        gets_one |= has_such_a_row(input, used)?;
+    let mut input_has_row = false;
+    for input in plan_node.inputs() {
+        input_has_row |= has_empty_input_row(input, usage)?;
     }
-    match step {
-        LogicalPlan::Aggregate(aggregate) if !gets_one && !comparisons(&aggregate.input).is_empty() => match aggregate.group_expr[..] {
-            [Expr::GroupingSet(_), ..] => {
-                plan_err!(
-                    "a subquery that depends on the rows around it has no ROLLUP, CUBE or GROUPING SETS: join its tables, and group that"
-                )
+    match plan_node {
+        LogicalPlan::Aggregate(aggregate) if !input_has_row && !correlated_terms(&aggregate.input).is_empty() => {
+            match aggregate.group_expr[..] {
+                [Expr::GroupingSet(_), ..] => {
+                    plan_err!("a correlated subquery cannot use ROLLUP, CUBE or GROUPING SETS; join the tables and group the result")
+                }
+                _ => Ok(aggregate.group_expr.is_empty()),
             }
-            _ => Ok(aggregate.group_expr.is_empty()),
-        },
-        _ if !gets_one => Ok(false),
+        }
+        _ if !input_has_row => Ok(false),
         LogicalPlan::Filter(filter) if filter.predicate.contains_outer() => {
-            plan_err!("a subquery compares the one row of an aggregate with the rows around it: do that around the subquery")
-        }
-        LogicalPlan::Filter(_) if used == Use::Rows => {
-            plan_err!("an aggregate without GROUP BY in LATERAL can have no HAVING: put the condition into the WHERE around it")
-        }
-        LogicalPlan::Projection(shown) if used != Use::Predicate && shown.expr.iter().any(|value| !value.any_column_refs()) => {
             plan_err!(
-                "a subquery that depends on the rows around it shows no constant beside an aggregate: put it into the SELECT around it"
+                "a subquery cannot compare the result of a correlated aggregate with the outer query; move the comparison to the outer query"
             )
         }
+        LogicalPlan::Filter(_) if usage == SubqueryUsage::InnerLateral => {
+            plan_err!(
+                "an aggregate without GROUP BY in a LATERAL subquery cannot have HAVING; move the condition to the outer WHERE clause"
+            )
+        }
+        LogicalPlan::Projection(projection)
+            if usage != SubqueryUsage::Predicate && projection.expr.iter().any(|value| !value.any_column_refs()) =>
+        {
+            plan_err!("a correlated subquery cannot select a constant next to an aggregate; move the constant to the outer SELECT")
+        }
         LogicalPlan::Aggregate(_) | LogicalPlan::Distinct(_) | LogicalPlan::Join(_) | LogicalPlan::Window(_) => plan_err!(
-            "a subquery that depends on the rows around it cannot group, join or aggregate the one row of an aggregate again: do that around it"
+            "a correlated subquery cannot group, join or aggregate the result of an ungrouped aggregate; do that in the outer query"
         ),
         _ => Ok(true),
     }

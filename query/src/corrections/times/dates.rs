@@ -1,7 +1,12 @@
-//! `time::date + INTERVAL '9 hours'` is nine o'clock of that day.
+//! Makes a date plus a sub-day interval a timestamp, as in PostgreSQL.
 //!
-//! To DataFusion a date and an interval make a date, and what is less than a day is dropped (arrow-arith 59, `date_op`). Here they make a time, as in
-//! PostgreSQL. With whole days or months that are written out it stays a date, which may lie beyond all times.
+//! In DataFusion 55.2 the result is a date, and any part smaller than a day is dropped (arrow-arith
+//! 59, `date_op`):
+//!
+//! `SELECT DATE '2024-03-01' + INTERVAL '9 hours'`
+//!
+//! Stock DataFusion returns 2024-03-01. With a literal interval of whole days or months the result
+//! stays a date, which may be outside the timestamp range.
 
 use datafusion::arrow::compute::kernels::cast_utils::parse_interval_month_day_nano;
 use datafusion::arrow::datatypes::{DataType, IntervalMonthDayNano, TimeUnit};
@@ -11,38 +16,40 @@ use datafusion::logical_expr::{Expr, ExprSchemable, cast};
 use datafusion::sql::sqlparser::ast::BinaryOperator;
 use model::Timestamp;
 
-/// Comes when the text becomes a plan: all steps are then made for the type that results.
+/// Expression planner that casts the date operand to a timestamp. It runs during SQL planning, so
+/// that all plan nodes are built with the resulting type.
 #[derive(Debug)]
-pub(crate) struct DatesWithHours;
+pub(crate) struct DateArithmeticPlanner;
 
-impl ExprPlanner for DatesWithHours {
-    fn plan_binary_op(&self, mut sum: RawBinaryExpr, given: &DFSchema) -> Result<PlannerResult<RawBinaryExpr>> {
-        if !matches!(sum.op, BinaryOperator::Plus | BinaryOperator::Minus) {
-            return Ok(PlannerResult::Original(sum));
+impl ExprPlanner for DateArithmeticPlanner {
+    fn plan_binary_op(&self, mut binary: RawBinaryExpr, schema: &DFSchema) -> Result<PlannerResult<RawBinaryExpr>> {
+        if !matches!(binary.op, BinaryOperator::Plus | BinaryOperator::Minus) {
+            return Ok(PlannerResult::Original(binary));
         }
-        let is_date = |side: &Expr| matches!(side.get_type(given), Ok(DataType::Date32 | DataType::Date64));
-        let may_have_hours = |side: &Expr| match written(side) {
+        let is_date = |side: &Expr| matches!(side.get_type(schema), Ok(DataType::Date32 | DataType::Date64));
+        let may_have_time_part = |side: &Expr| match interval_literal(side) {
             Some(interval) => interval.nanoseconds % Timestamp::DAY != 0,
-            None => matches!(side.get_type(given), Ok(DataType::Interval(_) | DataType::Duration(_))),
+            None => matches!(side.get_type(schema), Ok(DataType::Interval(_) | DataType::Duration(_))),
         };
-        // The right side first: of a long sum it is the short one.
-        let date = if may_have_hours(&sum.right) && is_date(&sum.left) {
-            Some(&mut sum.left)
+        // Check the right operand first: in a long sum it is the short one.
+        let date = if may_have_time_part(&binary.right) && is_date(&binary.left) {
+            Some(&mut binary.left)
         } else {
-            (is_date(&sum.right) && may_have_hours(&sum.left)).then_some(&mut sum.right)
+            (is_date(&binary.right) && may_have_time_part(&binary.left)).then_some(&mut binary.right)
         };
         if let Some(date) = date {
             *date = cast(std::mem::take(date), DataType::Timestamp(TimeUnit::Nanosecond, None));
         }
-        Ok(PlannerResult::Original(sum))
+        Ok(PlannerResult::Original(binary))
     }
 }
 
-/// The interval of `INTERVAL '1 day'` or `'1 day'::interval`, whatever its sign.
-fn written(interval: &Expr) -> Option<IntervalMonthDayNano> {
+/// Returns the value of a literal such as `INTERVAL '1 day'` or `'1 day'::interval`, ignoring
+/// negation.
+fn interval_literal(interval: &Expr) -> Option<IntervalMonthDayNano> {
     match interval {
         Expr::Literal(ScalarValue::IntervalMonthDayNano(interval), _) => *interval,
-        Expr::Negative(interval) => written(interval),
+        Expr::Negative(interval) => interval_literal(interval),
         Expr::Cast(cast) if matches!(cast.field.data_type(), DataType::Interval(_)) => {
             parse_interval_month_day_nano(cast.expr.as_literal()?.try_as_str()??).ok()
         }

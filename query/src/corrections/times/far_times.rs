@@ -1,7 +1,12 @@
-//! Decides comparisons with instants that lie beyond all times: `time < '9999-12-31'` is true.
+//! Evaluates comparisons with literals outside the timestamp range.
 //!
-//! Times are nanoseconds in 64 bits; the first is of 1677, the last of 2262. DataFusion casts a text beside a time to one, and
-//! fails there. This comes before it does, and compares with the first or the last time instead.
+//! Timestamps are 64-bit nanoseconds and cover the years 1677 to 2262. DataFusion 55.2 casts a
+//! string that is compared with a timestamp to that type:
+//!
+//! `SELECT now() < '9999-12-31'`
+//!
+//! Stock DataFusion fails with "Overflow converting 9999-12-31 00:00:00 to Nanosecond". This rule
+//! runs before the cast is evaluated, and compares with the minimum or maximum timestamp instead.
 
 use std::sync::Arc;
 
@@ -15,60 +20,66 @@ use datafusion::logical_expr::expr::{Between, Cast, InList};
 use datafusion::logical_expr::{BinaryExpr, Expr, LogicalPlan, Operator, binary_expr, in_list, lit};
 use datafusion::optimizer::AnalyzerRule;
 
-use crate::expressions::all_changed;
+use crate::expressions::rewrite_all_exprs;
 
-/// The rule; for plans whose types are agreed on.
+/// Analyzer rule that clamps out-of-range timestamp literals. Runs after type coercion.
 #[derive(Debug)]
-pub(crate) struct FarTimes;
+pub(crate) struct ClampTimestampLiterals;
 
-impl AnalyzerRule for FarTimes {
+impl AnalyzerRule for ClampTimestampLiterals {
     fn name(&self) -> &str {
-        "far_times"
+        "clamp_timestamp_literals"
     }
 
     fn analyze(&self, plan: LogicalPlan, _config: &ConfigOptions) -> Result<LogicalPlan> {
-        all_changed(plan, |part| decided(&part).map_or_else(|| Transformed::no(part), Transformed::yes))
+        rewrite_all_exprs(plan, |sub_expr| rewrite_comparison(&sub_expr).map_or_else(|| Transformed::no(sub_expr), Transformed::yes))
     }
 }
 
-fn decided(part: &Expr) -> Option<Expr> {
-    match part {
+fn rewrite_comparison(sub_expr: &Expr) -> Option<Expr> {
+    match sub_expr {
         Expr::BinaryExpr(BinaryExpr { left, op, right }) => {
-            let (time, op, end) = match end(right) {
-                Some(end) => (left, *op, end),
-                None => (right, op.swap()?, end(left)?),
+            let (time, op, limit) = match range_limit(right) {
+                Some(limit) => (left, *op, limit),
+                None => (right, op.swap()?, range_limit(left)?),
             };
-            let is = match (end.instant, op) {
-                // NULL is none of them either.
+            let result = match (limit.timestamp, op) {
+                // This holds for NULL as well.
                 (_, Operator::IsDistinctFrom) => return Some(lit(true)),
                 (_, Operator::IsNotDistinctFrom) => return Some(lit(false)),
                 (i64::MAX, Operator::Lt | Operator::LtEq) | (i64::MIN, Operator::Gt | Operator::GtEq) | (_, Operator::NotEq) => true,
                 (_, Operator::Lt | Operator::LtEq | Operator::Gt | Operator::GtEq | Operator::Eq) => false,
                 _ => return None,
             };
-            Some(end.always(time, is))
+            Some(limit.constant_predicate(time, result))
         }
-        Expr::Between(Between { expr, negated, low, high }) => match (end(low), end(high)) {
+        Expr::Between(Between { expr, negated, low, high }) => match (range_limit(low), range_limit(high)) {
             (None, None) => None,
-            (Some(end @ End { instant: i64::MAX, .. }), _) | (_, Some(end @ End { instant: i64::MIN, .. })) => {
-                Some(end.always(expr, *negated))
+            (Some(limit @ RangeLimit { timestamp: i64::MAX, .. }), _) | (_, Some(limit @ RangeLimit { timestamp: i64::MIN, .. })) => {
+                Some(limit.constant_predicate(expr, *negated))
             }
             (first, last) => {
-                let bound = |end: Option<End>, given: &Expr| Box::new(end.map_or_else(|| given.clone(), |end| end.at(Some(end.instant))));
+                let bound = |limit: Option<RangeLimit>, original: &Expr| {
+                    Box::new(limit.map_or_else(|| original.clone(), |limit| limit.literal(Some(limit.timestamp))))
+                };
                 Some(Expr::Between(Between::new(expr.clone(), *negated, bound(first, low), bound(last, high))))
             }
         },
         Expr::InList(InList { expr, list, negated }) => {
-            let far = list.iter().find_map(end)?;
-            let near: Vec<Expr> = list.iter().filter(|value| end(value).is_none()).cloned().collect();
-            Some(if near.is_empty() { far.always(expr, *negated) } else { in_list(expr.as_ref().clone(), near, *negated) })
+            let out_of_range = list.iter().find_map(range_limit)?;
+            let in_range: Vec<Expr> = list.iter().filter(|value| range_limit(value).is_none()).cloned().collect();
+            Some(if in_range.is_empty() {
+                out_of_range.constant_predicate(expr, *negated)
+            } else {
+                in_list(expr.as_ref().clone(), in_range, *negated)
+            })
         }
-        Expr::Case(case) if case.expr.is_some() && case.when_then_expr.iter().any(|(when, _)| end(when).is_some()) => {
+        Expr::Case(case) if case.expr.is_some() && case.when_then_expr.iter().any(|(when, _)| range_limit(when).is_some()) => {
             let mut case = case.clone();
             for (when, _) in &mut case.when_then_expr {
-                if let Some(end) = end(when) {
-                    // Nothing equals NULL.
-                    **when = end.at(None);
+                if let Some(limit) = range_limit(when) {
+                    // NULL never matches.
+                    **when = limit.literal(None);
                 }
             }
             Some(Expr::Case(case))
@@ -77,41 +88,42 @@ fn decided(part: &Expr) -> Option<Expr> {
     }
 }
 
-/// The first or the last time, in the place of one that lies before or after all of them.
-struct End {
-    instant: i64,
-    /// Of the times that it is compared with.
+/// The minimum or maximum timestamp, standing in for an out-of-range literal.
+struct RangeLimit {
+    timestamp: i64,
+    /// Time zone of the other operand.
     zone: Option<Arc<str>>,
 }
 
-impl End {
-    fn at(&self, instant: Option<i64>) -> Expr {
-        lit(ScalarValue::TimestampNanosecond(instant, self.zone.clone()))
+impl RangeLimit {
+    fn literal(&self, timestamp: Option<i64>) -> Expr {
+        lit(ScalarValue::TimestampNanosecond(timestamp, self.zone.clone()))
     }
 
-    /// True of every time or of none; NULL of NULL.
-    fn always(&self, time: &Expr, is: bool) -> Expr {
-        binary_expr(time.clone(), if is { Operator::LtEq } else { Operator::Gt }, self.at(Some(i64::MAX)))
+    /// Builds a predicate that is `result` for every timestamp and NULL for NULL.
+    fn constant_predicate(&self, time: &Expr, result: bool) -> Expr {
+        binary_expr(time.clone(), if result { Operator::LtEq } else { Operator::Gt }, self.literal(Some(i64::MAX)))
     }
 }
 
-/// The end that a text stands for that is cast to a time and lies beyond all times.
-fn end(expr: &Expr) -> Option<End> {
+/// Returns the nearest end of the timestamp range if `expr` casts an out-of-range string to a
+/// timestamp.
+fn range_limit(expr: &Expr) -> Option<RangeLimit> {
     let Expr::Cast(Cast { expr, field }) = expr else { return None };
     let DataType::Timestamp(TimeUnit::Nanosecond, zone) = field.data_type() else { return None };
-    let instant = string_to_datetime(&Utc, text(expr)?).ok()?;
-    let instant = match instant.timestamp_nanos_opt() {
+    let timestamp = string_to_datetime(&Utc, string_literal(expr)?).ok()?;
+    let timestamp = match timestamp.timestamp_nanos_opt() {
         Some(_) => return None,
-        None if instant.timestamp() < 0 => i64::MIN,
+        None if timestamp.timestamp() < 0 => i64::MIN,
         None => i64::MAX,
     };
-    Some(End { instant, zone: zone.clone() })
+    Some(RangeLimit { timestamp, zone: zone.clone() })
 }
 
-fn text(expr: &Expr) -> Option<&str> {
+fn string_literal(expr: &Expr) -> Option<&str> {
     match expr {
         Expr::Literal(value, _) => value.try_as_str().flatten(),
-        Expr::Cast(cast) => text(&cast.expr),
+        Expr::Cast(cast) => string_literal(&cast.expr),
         _ => None,
     }
 }

@@ -1,7 +1,13 @@
-//! `to_timestamp(1700000000.123)` ends in `.123`, and that of milliseconds is an error.
+//! Rounds the float argument of `to_timestamp` to microseconds, as in PostgreSQL.
 //!
-//! DataFusion multiplies a float by 10^9, for which it has too few digits, and takes what is too large for the last of all times and NaN for 1970
-//! (datafusion-functions 55.2, `to_timestamp`). Here it is rounded to microseconds, as in PostgreSQL, and cast.
+//! DataFusion 55.2 multiplies the float by 10^9, which exceeds its precision. It also maps values
+//! that are too large to the maximum timestamp, and NaN to 1970 (datafusion-functions,
+//! `to_timestamp`):
+//!
+//! `SELECT to_timestamp(1700000000.123)`
+//!
+//! Stock DataFusion returns 2023-11-14T22:13:20.122999808. Here the value is rounded and cast, so
+//! an out-of-range value, such as epoch milliseconds, is an error.
 
 use datafusion::arrow::datatypes::{DataType, TimeUnit};
 use datafusion::common::config::ConfigOptions;
@@ -11,27 +17,29 @@ use datafusion::functions::math::round;
 use datafusion::logical_expr::{Expr, ExprSchemable, LogicalPlan, cast, lit};
 use datafusion::optimizer::AnalyzerRule;
 
-use crate::expressions::all_changed_by_type;
+use crate::expressions::rewrite_all_exprs_with_schema;
 
-/// The rule; for plans whose types are agreed on.
+/// Analyzer rule that rewrites `to_timestamp` of a float. Runs after type coercion.
 #[derive(Debug)]
-pub(crate) struct FloatTimes;
+pub(crate) struct RoundFloatTimestamps;
 
-impl AnalyzerRule for FloatTimes {
+impl AnalyzerRule for RoundFloatTimestamps {
     fn name(&self) -> &str {
-        "float_times"
+        "round_float_timestamps"
     }
 
     fn analyze(&self, plan: LogicalPlan, _config: &ConfigOptions) -> Result<LogicalPlan> {
-        all_changed_by_type(plan, |part, given| Ok(rounded(&part, given).map_or(Transformed::no(part), Transformed::yes)))
+        rewrite_all_exprs_with_schema(plan, |expr, schema| {
+            Ok(rewrite_to_timestamp(&expr, schema).map_or(Transformed::no(expr), Transformed::yes))
+        })
     }
 }
 
-fn rounded(part: &Expr, given: &DFSchema) -> Option<Expr> {
-    let Expr::ScalarFunction(call) = part else { return None };
+fn rewrite_to_timestamp(expr: &Expr, schema: &DFSchema) -> Option<Expr> {
+    let Expr::ScalarFunction(call) = expr else { return None };
     let ("to_timestamp", [seconds]) = (call.name(), &call.args[..]) else { return None };
-    let kind = seconds.get_type(given).ok()?.is_floating().then(|| part.get_type(given).ok())??;
-    let DataType::Timestamp(_, zone) = &kind else { return None };
+    let data_type = seconds.get_type(schema).ok()?.is_floating().then(|| expr.get_type(schema).ok())??;
+    let DataType::Timestamp(_, zone) = &data_type else { return None };
     let microseconds = cast(round().call(vec![cast(seconds.clone(), DataType::Float64) * lit(1e6)]), DataType::Int64);
-    Some(cast(cast(microseconds, DataType::Timestamp(TimeUnit::Microsecond, zone.clone())), kind))
+    Some(cast(cast(microseconds, DataType::Timestamp(TimeUnit::Microsecond, zone.clone())), data_type))
 }

@@ -1,6 +1,14 @@
-//! `to_local_time(…) AT TIME ZONE 'Asia/Tokyo'` is refused, also where the first has become a column.
+//! Rejects `AT TIME ZONE` on the result of `to_local_time`, including through a column.
 //!
-//! What clocks show has the type of a time in UTC, and would be shifted a second time. There is no sure way back: clocks repeat an hour each year.
+//! In DataFusion 55.2 a wall-clock time has the same type as a UTC timestamp, so the conversion in
+//! `zones` would shift it a second time:
+//!
+//! `SELECT to_local_time(TIMESTAMP '2024-03-01 09:00:00' AT TIME ZONE 'Asia/Tokyo') AT TIME ZONE
+//! 'Asia/Tokyo'`
+//!
+//! Stock DataFusion returns 09:00 in Tokyo, but only because its `AT TIME ZONE` reads any timestamp
+//! without a zone as wall-clock time. There is no reliable inverse of `to_local_time`, since an
+//! hour repeats when daylight saving time ends.
 
 use std::collections::HashSet;
 
@@ -11,52 +19,56 @@ use datafusion::common::{Column, Result, plan_err};
 use datafusion::logical_expr::{Distinct, Expr, LogicalPlan};
 use datafusion::optimizer::AnalyzerRule;
 
-/// The rule; for plans whose types are not agreed on yet, so that each cast was asked for.
+/// Analyzer rule that rejects such conversions. Runs before type coercion, so every cast that it
+/// sees was written by the user.
 #[derive(Debug)]
-pub(crate) struct LocalTimes;
+pub(crate) struct RejectRezonedLocalTime;
 
-impl AnalyzerRule for LocalTimes {
+impl AnalyzerRule for RejectRezonedLocalTime {
     fn name(&self) -> &str {
-        "local_times"
+        "reject_rezoned_local_time"
     }
 
     fn analyze(&self, plan: LogicalPlan, _config: &ConfigOptions) -> Result<LogicalPlan> {
-        local_columns(&plan)?;
+        wall_clock_columns(&plan)?;
         Ok(plan)
     }
 }
 
-/// The columns of a step that tell what clocks show; an error where it, or one below, gives such a time a zone.
-fn local_columns(step: &LogicalPlan) -> Result<HashSet<Column>> {
-    let mut given = HashSet::new();
-    for input in step.inputs() {
-        given.extend(local_columns(input)?);
+/// Returns the output columns of a node that hold wall-clock times. Returns an error if the node or
+/// a descendant assigns a zone to one.
+fn wall_clock_columns(plan_node: &LogicalPlan) -> Result<HashSet<Column>> {
+    let mut input_columns = HashSet::new();
+    for input in plan_node.inputs() {
+        input_columns.extend(wall_clock_columns(input)?);
     }
-    step.apply_subqueries(|subquery| local_columns(subquery).map(|_| TreeNodeRecursion::Continue))?;
-    step.apply_expressions(|value| {
-        value.apply(|part| match part {
-            Expr::Cast(cast) if matches!(cast.field.data_type(), DataType::Timestamp(_, Some(_))) && is_shown(&cast.expr, &given) => {
-                plan_err!("what to_local_time gives gets no zone again: date_trunc('day', time AT TIME ZONE '…') cuts by the clocks there and keeps it")
+    plan_node.apply_subqueries(|subquery| wall_clock_columns(subquery).map(|_| TreeNodeRecursion::Continue))?;
+    plan_node.apply_expressions(|value| {
+        value.apply(|expr| match expr {
+            Expr::Cast(cast) if matches!(cast.field.data_type(), DataType::Timestamp(_, Some(_))) && is_wall_clock(&cast.expr, &input_columns) => {
+                plan_err!("cannot apply a time zone to the result of to_local_time; use date_trunc('day', time AT TIME ZONE '…') to truncate in local time and keep the zone")
             }
             _ => Ok(TreeNodeRecursion::Continue),
         })
     })?;
-    let are_local: Vec<bool> = match step {
-        LogicalPlan::Projection(projection) => projection.expr.iter().map(|value| is_shown(value, &given)).collect(),
-        LogicalPlan::Aggregate(groups) if !matches!(groups.group_expr[..], [Expr::GroupingSet(_)]) => {
-            groups.group_expr.iter().chain(&groups.aggr_expr).map(|value| is_shown(value, &given)).collect()
+    let are_local: Vec<bool> = match plan_node {
+        LogicalPlan::Projection(projection) => projection.expr.iter().map(|value| is_wall_clock(value, &input_columns)).collect(),
+        LogicalPlan::Aggregate(aggregate) if !matches!(aggregate.group_expr[..], [Expr::GroupingSet(_)]) => {
+            aggregate.group_expr.iter().chain(&aggregate.aggr_expr).map(|value| is_wall_clock(value, &input_columns)).collect()
         }
-        LogicalPlan::Distinct(Distinct::On(first)) => first.select_expr.iter().map(|value| is_shown(value, &given)).collect(),
+        LogicalPlan::Distinct(Distinct::On(distinct)) => {
+            distinct.select_expr.iter().map(|value| is_wall_clock(value, &input_columns)).collect()
+        }
         LogicalPlan::Window(window) => {
-            let passed = window.input.schema().columns().into_iter().map(|column| given.contains(&column));
-            passed.chain(window.window_expr.iter().map(|value| is_shown(value, &given))).collect()
+            let inherited = window.input.schema().columns().into_iter().map(|column| input_columns.contains(&column));
+            inherited.chain(window.window_expr.iter().map(|value| is_wall_clock(value, &input_columns))).collect()
         }
-        LogicalPlan::SubqueryAlias(_) | LogicalPlan::Union(_) if !given.is_empty() => {
-            step.inputs()[0].schema().columns().iter().map(|column| given.contains(column)).collect()
+        LogicalPlan::SubqueryAlias(_) | LogicalPlan::Union(_) if !input_columns.is_empty() => {
+            plan_node.inputs()[0].schema().columns().iter().map(|column| input_columns.contains(column)).collect()
         }
-        _ => return Ok(given),
+        _ => return Ok(input_columns),
     };
-    let local = step
+    let local = plan_node
         .schema()
         .iter()
         .zip(are_local)
@@ -64,18 +76,21 @@ fn local_columns(step: &LogicalPlan) -> Result<HashSet<Column>> {
     Ok(local.map(|(column, _)| column.into()).collect())
 }
 
-/// Whether a time is one that clocks show, chosen among such, moved or cut to a bucket.
-fn is_shown(time: &Expr, local: &HashSet<Column>) -> bool {
+/// Returns whether an expression is a wall-clock time, or is selected, shifted or truncated from
+/// one.
+fn is_wall_clock(time: &Expr, local: &HashSet<Column>) -> bool {
     match time {
         Expr::Column(column) => local.contains(column),
-        Expr::Alias(alias) => is_shown(&alias.expr, local),
-        Expr::BinaryExpr(sum) => is_shown(&sum.left, local) || (sum.left.as_literal().is_some() && is_shown(&sum.right, local)),
-        Expr::Cast(cast) => matches!(cast.field.data_type(), DataType::Timestamp(_, None)) && is_shown(&cast.expr, local),
-        Expr::WindowFunction(call) => call.params.args.first().is_some_and(|time| is_shown(time, local)),
-        Expr::Case(case) => case.when_then_expr.iter().map(|(_, then)| then).chain(&case.else_expr).any(|then| is_shown(then, local)),
-        Expr::AggregateFunction(call) => call.params.args.first().is_some_and(|time| is_shown(time, local)),
+        Expr::Alias(alias) => is_wall_clock(&alias.expr, local),
+        Expr::BinaryExpr(binary) => {
+            is_wall_clock(&binary.left, local) || (binary.left.as_literal().is_some() && is_wall_clock(&binary.right, local))
+        }
+        Expr::Cast(cast) => matches!(cast.field.data_type(), DataType::Timestamp(_, None)) && is_wall_clock(&cast.expr, local),
+        Expr::WindowFunction(call) => call.params.args.first().is_some_and(|time| is_wall_clock(time, local)),
+        Expr::Case(case) => case.when_then_expr.iter().map(|(_, then)| then).chain(&case.else_expr).any(|then| is_wall_clock(then, local)),
+        Expr::AggregateFunction(call) => call.params.args.first().is_some_and(|time| is_wall_clock(time, local)),
         Expr::ScalarFunction(call) => match (call.name(), &call.args[..]) {
-            ("date_trunc" | "date_bin" | "time_bucket", [_, time, ..]) | ("coalesce", [time, ..]) => is_shown(time, local),
+            ("date_trunc" | "date_bin" | "time_bucket", [_, time, ..]) | ("coalesce", [time, ..]) => is_wall_clock(time, local),
             (name, _) => name == "to_local_time",
         },
         _ => false,

@@ -1,6 +1,12 @@
-//! `CASE region WHEN 'eu' THEN time AT TIME ZONE 'Europe/Berlin' ELSE time AT TIME ZONE 'Asia/Tokyo' END` is refused.
+//! Rejects expressions and unions that mix time zones in one column.
 //!
-//! A zone belongs to the type of a column, not to a value. DataFusion would give all rows one of the two, and with it their hour and their day.
+//! The zone is part of a column's type, not of each value. DataFusion 55.2 coerces all rows to one
+//! of the zones, which changes their hour and day:
+//!
+//! `SELECT extract(hour FROM CASE WHEN eu THEN t AT TIME ZONE 'Europe/Berlin' ELSE t AT TIME ZONE
+//! 'Asia/Tokyo' END) FROM (VALUES (true, TIMESTAMP '2024-01-01 12:00:00')) v(eu, t)`
+//!
+//! Stock DataFusion returns 20, the hour in Tokyo, for a row that selected Berlin.
 
 use datafusion::arrow::datatypes::DataType;
 use datafusion::common::config::ConfigOptions;
@@ -12,35 +18,36 @@ use datafusion::optimizer::AnalyzerRule;
 
 use super::zones::is_local;
 
-/// The rule; for plans whose types are not agreed on yet.
+/// Analyzer rule that rejects mixed time zones. Runs before type coercion.
 #[derive(Debug)]
-pub(crate) struct MixedZones;
+pub(crate) struct RejectMixedZones;
 
-impl AnalyzerRule for MixedZones {
+impl AnalyzerRule for RejectMixedZones {
     fn name(&self) -> &str {
-        "mixed_zones"
+        "reject_mixed_zones"
     }
 
     fn analyze(&self, plan: LogicalPlan, _config: &ConfigOptions) -> Result<LogicalPlan> {
-        plan.apply_with_subqueries(|step| {
-            if let LogicalPlan::Union(union) = step {
+        plan.apply_with_subqueries(|plan_node| {
+            if let LogicalPlan::Union(union) = plan_node {
                 for column in 0..union.schema.fields().len() {
-                    let fields = union.inputs.iter().filter_map(|part| part.schema().fields().get(column));
-                    one_zone(fields.map(|field| field.data_type().clone()).filter(has_zone))?;
+                    let fields = union.inputs.iter().filter_map(|input| input.schema().fields().get(column));
+                    ensure_single_zone(fields.map(|field| field.data_type().clone()).filter(has_zone))?;
                 }
             }
-            let schema = merge_schema(&step.inputs());
-            step.apply_expressions(|value| value.apply(|part| check(part, &schema).map(|()| TreeNodeRecursion::Continue)))
+            let schema = merge_schema(&plan_node.inputs());
+            plan_node.apply_expressions(|value| value.apply(|expr| check_expr(expr, &schema).map(|()| TreeNodeRecursion::Continue)))
         })?;
         Ok(plan)
     }
 }
 
-fn check(part: &Expr, schema: &DFSchema) -> Result<()> {
+fn check_expr(expr: &Expr, schema: &DFSchema) -> Result<()> {
     let type_of = |value: &Expr| value.get_type(schema).ok();
-    match part {
-        // `ELSE time` chooses UTC. Elsewhere a time without a zone just takes that of the others.
-        Expr::Case(case) => one_zone(
+    match expr {
+        // `ELSE time` selects UTC. In other expressions a timestamp without a zone adopts the zone
+        // of the other operands.
+        Expr::Case(case) => ensure_single_zone(
             case.when_then_expr
                 .iter()
                 .map(|(_, then)| then)
@@ -49,18 +56,18 @@ fn check(part: &Expr, schema: &DFSchema) -> Result<()> {
                 .filter_map(|then| type_of(then)),
         ),
         Expr::ScalarFunction(call) if ["coalesce", "nvl", "nvl2", "greatest", "least", "make_array"].contains(&call.name()) => {
-            one_zone(call.args.iter().filter_map(type_of).filter(has_zone))
+            ensure_single_zone(call.args.iter().filter_map(type_of).filter(has_zone))
         }
         _ => Ok(()),
     }
 }
 
-fn has_zone(kind: &DataType) -> bool {
-    matches!(kind, DataType::Timestamp(_, Some(_)))
+fn has_zone(data_type: &DataType) -> bool {
+    matches!(data_type, DataType::Timestamp(_, Some(_)))
 }
 
-fn one_zone(kinds: impl Iterator<Item = DataType>) -> Result<()> {
-    let mut zones = kinds.filter_map(|kind| match kind {
+fn ensure_single_zone(types: impl Iterator<Item = DataType>) -> Result<()> {
+    let mut zones = types.filter_map(|data_type| match data_type {
         DataType::Timestamp(_, zone) => {
             Some(zone.filter(|zone| !["+00", "+00:00", "Etc/UTC"].contains(&&**zone)).unwrap_or_else(|| "UTC".into()))
         }
@@ -69,7 +76,7 @@ fn one_zone(kinds: impl Iterator<Item = DataType>) -> Result<()> {
     let Some(first) = zones.next() else { return Ok(()) };
     match zones.find(|zone| *zone != first) {
         Some(other) => plan_err!(
-            "a column has one time zone, not '{first}' and '{other}': put to_local_time(…) around each time for what clocks show there, or give all one zone"
+            "a column cannot mix the time zones '{first}' and '{other}'; use one zone, or wrap each timestamp in to_local_time(…) to get its wall-clock time"
         ),
         None => Ok(()),
     }

@@ -1,12 +1,19 @@
-//! Times, dates and the spans between them.
+//! Workarounds for timestamps, dates, intervals and durations in DataFusion 55.2. For example:
 //!
-//! | file | what is corrected |
+//! `SELECT DATE '2024-03-01' + INTERVAL '9 hours'`
+//!
+//! Stock DataFusion returns 2024-03-01.
+//!
+//! | Module | Problem |
 //! |---|---|
-//! | `zones`, `short_times`, `far_times`, `years` | times with a zone, in short, far away |
-//! | `mixed_zones`, `local_times` | times of several zones in one column; one that gets its zone twice |
-//! | `dates` | the hours that are added to a date |
-//! | `float_times` | seconds as a float that become a time |
-//! | `spans`, `span_products` | how long a span is; one that is multiplied or divided, which it refuses |
+//! | `zones` | Timestamps without a zone are not consistently treated as UTC |
+//! | `mixed_zones`, `local_times` | Several zones in one column; a zone that is applied twice |
+//! | `literal_without_seconds` | Timestamp literals without seconds are rejected |
+//! | `out_of_range`, `years` | Comparisons with values outside the timestamp range |
+//! | `dates` | Hours added to a date are dropped |
+//! | `float_times` | `to_timestamp` of a float is imprecise |
+//! | `interval_comparison` | Intervals are not compared by length |
+//! | `interval_arithmetic` | Intervals cannot be multiplied or divided |
 
 pub(crate) mod dates;
 pub(super) mod far_times;

@@ -1,7 +1,12 @@
-//! `time >= '2024-03-01 03:00'`: a time of day without seconds, as people write it.
+//! Accepts timestamp literals without seconds, as in `time >= '2024-03-01 03:00'`.
 //!
-//! DataFusion wants the seconds when it casts a text to a time. This comes before it does, and writes them. An interval that is as short as
-//! `'300'::INTERVAL` is refused: it would be months, and is seconds to PostgreSQL.
+//! DataFusion 55.2 requires the seconds when it casts a string to a timestamp:
+//!
+//! `SELECT TIMESTAMP '2024-03-01 03:00'`
+//!
+//! Stock DataFusion fails with "Error parsing timestamp". This rule appends the seconds before the
+//! cast is evaluated. It also rejects an interval without a unit, such as `'300'::INTERVAL`, which
+//! means months in DataFusion but seconds in PostgreSQL.
 
 use datafusion::arrow::datatypes::DataType;
 use datafusion::common::config::ConfigOptions;
@@ -11,48 +16,50 @@ use datafusion::logical_expr::expr::Cast;
 use datafusion::logical_expr::{Expr, LogicalPlan, lit};
 use datafusion::optimizer::AnalyzerRule;
 
-use crate::expressions::all_changed_by_type;
+use crate::expressions::rewrite_all_exprs_with_schema;
 
-/// The rule; for plans whose types are agreed on.
+/// Analyzer rule that completes timestamp literals. Runs after type coercion.
 #[derive(Debug)]
-pub(crate) struct ShortTimes;
+pub(crate) struct CompleteTimestampLiterals;
 
-impl AnalyzerRule for ShortTimes {
+impl AnalyzerRule for CompleteTimestampLiterals {
     fn name(&self) -> &str {
-        "short_times"
+        "complete_timestamp_literals"
     }
 
     fn analyze(&self, plan: LogicalPlan, _config: &ConfigOptions) -> Result<LogicalPlan> {
-        all_changed_by_type(plan, |part, _| in_full(part))
+        rewrite_all_exprs_with_schema(plan, |sub_expr, _| complete_literal(sub_expr))
     }
 }
 
-/// Completes a text that is cast to a time, and refuses one without a unit that is cast to an interval.
-pub(crate) fn in_full(mut part: Expr) -> Result<Transformed<Expr>> {
-    let Expr::Cast(Cast { expr, field }) = &mut part else { return Ok(Transformed::no(part)) };
+/// Appends missing seconds to a string that is cast to a timestamp. Returns an error for a unitless
+/// string that is cast to an interval.
+pub(crate) fn complete_literal(mut sub_expr: Expr) -> Result<Transformed<Expr>> {
+    let Expr::Cast(Cast { expr, field }) = &mut sub_expr else { return Ok(Transformed::no(sub_expr)) };
     match (field.data_type(), expr.as_literal().and_then(|text| text.try_as_str()?)) {
-        (DataType::Timestamp(..), Some(text)) if let Some(whole) = with_seconds(text) => {
-            **expr = lit(whole);
-            Ok(Transformed::yes(part))
+        (DataType::Timestamp(..), Some(text)) if let Some(completed) = with_seconds(text) => {
+            **expr = lit(completed);
+            Ok(Transformed::yes(sub_expr))
         }
         (DataType::Interval(_), Some(text)) if text.trim().parse::<f64>().is_ok_and(|number| number != 0.0) => {
-            plan_err!("the interval '{text}' has no unit: write it as '{text} seconds'")
+            plan_err!("interval '{text}' has no unit; write '{text} seconds'")
         }
-        _ => Ok(Transformed::no(part)),
+        _ => Ok(Transformed::no(sub_expr)),
     }
 }
 
-/// `2024-03-01 03:00`, with `T` or a zone too, and its seconds.
+/// Inserts `:00` into a timestamp of the form `2024-03-01 03:00`, which may use `T` as the
+/// separator and have a zone.
 fn with_seconds(text: &str) -> Option<String> {
-    const MINUTES: &[u8; 16] = b"0000-00-00 00:00";
-    let (minutes, zone) = text.split_at_checked(MINUTES.len())?;
-    let fits = |(given, like): (u8, &u8)| match like {
-        b'0' => given.is_ascii_digit(),
-        b' ' => matches!(given, b' ' | b'T' | b't'),
-        like => given == *like,
+    const TEMPLATE: &[u8; 16] = b"0000-00-00 00:00";
+    let (minutes, zone) = text.split_at_checked(TEMPLATE.len())?;
+    let matches_template = |(byte, expected): (u8, &u8)| match expected {
+        b'0' => byte.is_ascii_digit(),
+        b' ' => matches!(byte, b' ' | b'T' | b't'),
+        expected => byte == *expected,
     };
-    let has_zone = zone.is_empty() || zone.starts_with(['Z', 'z', '+', '-', ' ']);
-    (minutes.bytes().zip(MINUTES).all(fits) && has_zone).then(|| format!("{minutes}:00{zone}"))
+    let has_valid_suffix = zone.is_empty() || zone.starts_with(['Z', 'z', '+', '-', ' ']);
+    (minutes.bytes().zip(TEMPLATE).all(matches_template) && has_valid_suffix).then(|| format!("{minutes}:00{zone}"))
 }
 
 #[cfg(test)]
@@ -60,8 +67,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_time_that_lacks_its_seconds_gets_them() {
-        for (text, whole) in [
+    fn appends_seconds_only_where_missing() {
+        for (text, completed) in [
             ("2024-03-01 03:00", Some("2024-03-01 03:00:00")),
             ("2024-03-01T03:00Z", Some("2024-03-01T03:00:00Z")),
             ("2024-03-01 03:00+02:00", Some("2024-03-01 03:00:00+02:00")),
@@ -70,7 +77,7 @@ mod tests {
             ("2024-03-01 3:00", None),
             ("2024-03-01 03:0é", None),
         ] {
-            assert_eq!(with_seconds(text).as_deref(), whole, "{text}");
+            assert_eq!(with_seconds(text).as_deref(), completed, "{text}");
         }
     }
 }

@@ -1,11 +1,17 @@
-//! How long a span of time is.
+//! Compares intervals by length, and extracts seconds from long durations.
 //!
-//! `now() - max(time) > INTERVAL '1 day'`: DataFusion compares intervals by their months, then days, then the rest, and 48 hours are less than
-//! a day. Here the longer one is larger; a month has 30 days and a day 24 hours, as in PostgreSQL. So it is in `least` and `greatest`.
+//! DataFusion 55.2 compares intervals by months, then days, then nanoseconds, which breaks
+//! predicates such as `now() - max(time) > INTERVAL '1 day'`:
 //!
-//! `extract(epoch FROM a - b)`: the seconds of a span, however long. DataFusion's `date_part` counts them in 32 bits first and gives NULL
-//! beyond 68 years, which is what one stray point of 1970 makes of `max(time) - min(time)`. Its milliseconds and smaller parts lose the fraction beyond two
-//! seconds, and wrap around; here they are right, or an error where they do not fit.
+//! `SELECT INTERVAL '48 hours' > INTERVAL '1 day'`
+//!
+//! Stock DataFusion returns false. Here comparisons, `least` and `greatest` use the total length,
+//! with 30 days per month and 24 hours per day as in PostgreSQL.
+//!
+//! For `extract(epoch FROM a - b)`, DataFusion's `date_part` counts seconds in 32 bits and returns
+//! NULL beyond 68 years, which one stray point in 1970 is enough to cause. Milliseconds and smaller
+//! units lose their fraction beyond two seconds and wrap. Here the results are exact, or an error
+//! on overflow.
 
 use std::sync::Arc;
 
@@ -27,77 +33,85 @@ use datafusion::logical_expr::{
 use datafusion::optimizer::AnalyzerRule;
 use model::Timestamp;
 
-use crate::corrections::compared;
-use crate::expressions::all_changed_by_type;
+use crate::corrections::comparison_operands;
+use crate::expressions::rewrite_all_exprs_with_schema;
 
 pub(super) const INTERVAL: DataType = DataType::Interval(IntervalUnit::MonthDayNano);
-/// Where a month has to have a length.
-pub(super) const DAYS_A_MONTH: i32 = 30;
+/// Length of a month wherever a fixed length is needed.
+pub(super) const DAYS_PER_MONTH: i32 = 30;
 
-/// Gives a session the functions; the rule comes with [`LongSpans`].
+/// Registers the functions that [`IntervalsByLength`] inserts.
 pub(crate) fn register(session: &mut SessionState) {
-    for function in [Arc::new(ScalarUDF::new_from_impl(Length::new())), Chosen::function(false), Chosen::function(true)] {
-        session.register_udf(function).expect("a session takes functions");
+    for function in [
+        Arc::new(ScalarUDF::new_from_impl(IntervalLengthUdf::new())),
+        IntervalExtremeUdf::function(false),
+        IntervalExtremeUdf::function(true),
+    ] {
+        session.register_udf(function).expect("registering a function cannot fail");
     }
 }
 
-/// The rule; for plans whose types are agreed on.
+/// Analyzer rule that rewrites interval comparisons and `date_part` of durations. Runs after type
+/// coercion.
 #[derive(Debug)]
-pub(crate) struct LongSpans;
+pub(crate) struct IntervalsByLength;
 
-impl AnalyzerRule for LongSpans {
+impl AnalyzerRule for IntervalsByLength {
     fn name(&self) -> &str {
-        "long_spans"
+        "intervals_by_length"
     }
 
     fn analyze(&self, plan: LogicalPlan, _config: &ConfigOptions) -> Result<LogicalPlan> {
-        all_changed_by_type(plan, |part, schema| {
-            seconds(part, schema)
-                .transform_data(|part| Ok(by_length(part, schema)))?
-                .transform_data(|part| Ok(chosen_by_length(part, schema)))
+        rewrite_all_exprs_with_schema(plan, |expr, schema| {
+            rewrite_date_part(expr, schema)
+                .transform_data(|expr| Ok(compare_by_length(expr, schema)))?
+                .transform_data(|expr| Ok(rewrite_least_greatest(expr, schema)))
         })
     }
 }
 
-/// Compares intervals by their lengths.
-fn by_length(mut part: Expr, schema: &DFSchema) -> Transformed<Expr> {
-    let compared = compared(&mut part);
-    if compared.is_empty() || !compared.iter().all(|e| matches!(e.get_type(schema), Ok(DataType::Interval(_)))) {
-        return Transformed::no(part);
+/// Rewrites a comparison of intervals to compare their lengths.
+fn compare_by_length(mut expr: Expr, schema: &DFSchema) -> Transformed<Expr> {
+    let operands = comparison_operands(&mut expr);
+    if operands.is_empty() || !operands.iter().all(|e| matches!(e.get_type(schema), Ok(DataType::Interval(_)))) {
+        return Transformed::no(expr);
     }
-    let length = Arc::new(ScalarUDF::new_from_impl(Length::new()));
-    for interval in compared {
-        let whole = cast(std::mem::take(interval), INTERVAL);
-        *interval = Expr::ScalarFunction(ScalarFunction::new_udf(length.clone(), vec![whole]));
+    let length_udf = Arc::new(ScalarUDF::new_from_impl(IntervalLengthUdf::new()));
+    for interval in operands {
+        let normalized = cast(std::mem::take(interval), INTERVAL);
+        *interval = Expr::ScalarFunction(ScalarFunction::new_udf(length_udf.clone(), vec![normalized]));
     }
-    Transformed::yes(part)
+    Transformed::yes(expr)
 }
 
-/// `least` and `greatest` of intervals go by their lengths.
-fn chosen_by_length(mut part: Expr, schema: &DFSchema) -> Transformed<Expr> {
-    let Expr::ScalarFunction(ScalarFunction { func, args }) = &mut part else { return Transformed::no(part) };
+/// Rewrites `least` and `greatest` of intervals to compare their lengths.
+fn rewrite_least_greatest(mut expr: Expr, schema: &DFSchema) -> Transformed<Expr> {
+    let Expr::ScalarFunction(ScalarFunction { func, args }) = &mut expr else { return Transformed::no(expr) };
     let is_interval = |choice: &Expr| matches!(choice.get_type(schema), Ok(INTERVAL));
     if !["least", "greatest"].contains(&func.name()) || !args.iter().all(is_interval) {
-        return Transformed::no(part);
+        return Transformed::no(expr);
     }
-    *func = Chosen::function(func.name() == "greatest");
-    Transformed::yes(part)
+    *func = IntervalExtremeUdf::function(func.name() == "greatest");
+    Transformed::yes(expr)
 }
 
-/// The shortest or the longest of the intervals that are not NULL, as it is.
+/// Returns the shortest or longest non-NULL interval argument, unchanged.
 #[derive(Debug, PartialEq, Eq, Hash)]
-struct Chosen {
+struct IntervalExtremeUdf {
     signature: Signature,
     is_longest: bool,
 }
 
-impl Chosen {
+impl IntervalExtremeUdf {
     fn function(is_longest: bool) -> Arc<ScalarUDF> {
-        Arc::new(ScalarUDF::new_from_impl(Chosen { signature: Signature::variadic(vec![INTERVAL], Volatility::Immutable), is_longest }))
+        Arc::new(ScalarUDF::new_from_impl(IntervalExtremeUdf {
+            signature: Signature::variadic(vec![INTERVAL], Volatility::Immutable),
+            is_longest,
+        }))
     }
 }
 
-impl ScalarUDFImpl for Chosen {
+impl ScalarUDFImpl for IntervalExtremeUdf {
     fn name(&self) -> &str {
         if self.is_longest { "alluvium.longest" } else { "alluvium.shortest" }
     }
@@ -106,40 +120,42 @@ impl ScalarUDFImpl for Chosen {
         &self.signature
     }
 
-    fn return_type(&self, _given: &[DataType]) -> Result<DataType> {
+    fn return_type(&self, _arg_types: &[DataType]) -> Result<DataType> {
         Ok(INTERVAL)
     }
 
     fn invoke_with_args(&self, args: ScalarFunctionArgs) -> Result<ColumnarValue> {
         let sign = if self.is_longest { -1 } else { 1 };
-        let chosen = |choices: &[ArrayRef]| -> Result<ArrayRef> {
+        let select = |choices: &[ArrayRef]| -> Result<ArrayRef> {
             let choices: Vec<&IntervalMonthDayNanoArray> = choices.iter().map(|choice| choice.as_primitive()).collect();
-            let of_row = |row| choices.iter().filter(|c| c.is_valid(row)).map(|c| c.value(row)).min_by_key(|one| sign * length(*one));
-            Ok(Arc::new((0..choices[0].len()).map(of_row).collect::<IntervalMonthDayNanoArray>()))
+            let select_row = |row| {
+                choices.iter().filter(|c| c.is_valid(row)).map(|c| c.value(row)).min_by_key(|interval| sign * interval_length(*interval))
+            };
+            Ok(Arc::new((0..choices[0].len()).map(select_row).collect::<IntervalMonthDayNanoArray>()))
         };
-        make_scalar_function(chosen, vec![])(&args.args)
+        make_scalar_function(select, vec![])(&args.args)
     }
 }
 
-/// In nanoseconds.
-pub(crate) fn length(interval: IntervalMonthDayNano) -> i128 {
-    let days = i128::from(DAYS_A_MONTH) * i128::from(interval.months) + i128::from(interval.days);
+/// Returns the length of an interval in nanoseconds.
+pub(crate) fn interval_length(interval: IntervalMonthDayNano) -> i128 {
+    let days = i128::from(DAYS_PER_MONTH) * i128::from(interval.months) + i128::from(interval.days);
     days * i128::from(Timestamp::DAY) + i128::from(interval.nanoseconds)
 }
 
-/// The nanoseconds of an interval.
+/// Scalar function that returns the length of an interval in nanoseconds.
 #[derive(Debug, PartialEq, Eq, Hash)]
-struct Length {
+struct IntervalLengthUdf {
     signature: Signature,
 }
 
-impl Length {
-    fn new() -> Length {
-        Length { signature: Signature::any(1, Volatility::Immutable) }
+impl IntervalLengthUdf {
+    fn new() -> IntervalLengthUdf {
+        IntervalLengthUdf { signature: Signature::any(1, Volatility::Immutable) }
     }
 }
 
-impl ScalarUDFImpl for Length {
+impl ScalarUDFImpl for IntervalLengthUdf {
     fn name(&self) -> &str {
         "alluvium.length"
     }
@@ -148,43 +164,44 @@ impl ScalarUDFImpl for Length {
         &self.signature
     }
 
-    fn return_type(&self, _given: &[DataType]) -> Result<DataType> {
+    fn return_type(&self, _arg_types: &[DataType]) -> Result<DataType> {
         Ok(DataType::Decimal128(DECIMAL128_MAX_PRECISION, 0))
     }
 
     fn invoke_with_args(&self, args: ScalarFunctionArgs) -> Result<ColumnarValue> {
         let lengths = |intervals: &[ArrayRef]| -> Result<ArrayRef> {
-            let lengths: Decimal128Array = intervals[0].as_primitive::<IntervalMonthDayNanoType>().unary(length);
+            let lengths: Decimal128Array = intervals[0].as_primitive::<IntervalMonthDayNanoType>().unary(interval_length);
             Ok(Arc::new(lengths.with_precision_and_scale(DECIMAL128_MAX_PRECISION, 0)?))
         };
         make_scalar_function(lengths, vec![])(&args.args)
     }
 }
 
-/// The seconds of a span, or its parts of a second, counted in 64 bits.
-fn seconds(part: Expr, schema: &DFSchema) -> Transformed<Expr> {
-    let Expr::ScalarFunction(ScalarFunction { func, args }) = &part else { return Transformed::no(part) };
-    let ("date_part", [what, span]) = (func.name(), &args[..]) else { return Transformed::no(part) };
-    let (Some(what), Ok(DataType::Duration(unit))) = (what.as_literal().and_then(|what| what.try_as_str()?), span.get_type(schema)) else {
-        return Transformed::no(part);
+/// Rewrites the extraction of the epoch or of a sub-second unit from a duration to use 64 bits.
+fn rewrite_date_part(expr: Expr, schema: &DFSchema) -> Transformed<Expr> {
+    let Expr::ScalarFunction(ScalarFunction { func, args }) = &expr else { return Transformed::no(expr) };
+    let ("date_part", [field, duration]) = (func.name(), &args[..]) else { return Transformed::no(expr) };
+    let (Some(field), Ok(DataType::Duration(unit))) = (field.as_literal().and_then(|field| field.try_as_str()?), duration.get_type(schema))
+    else {
+        return Transformed::no(expr);
     };
-    let fraction = match what.parse() {
+    let fraction = match field.parse() {
         Ok(Unit::Millisecond) => Some(TimeUnit::Millisecond),
         Ok(Unit::Microsecond) => Some(TimeUnit::Microsecond),
         Ok(Unit::Nanosecond) => Some(TimeUnit::Nanosecond),
         _ => None,
     };
-    if let (Some(fraction), Ok(kind)) = (fraction, part.get_type(schema)) {
-        return Transformed::yes(cast(cast(cast(span.clone(), DataType::Duration(fraction)), DataType::Int64), kind));
+    if let (Some(fraction), Ok(data_type)) = (fraction, expr.get_type(schema)) {
+        return Transformed::yes(cast(cast(cast(duration.clone(), DataType::Duration(fraction)), DataType::Int64), data_type));
     }
-    if !what.eq_ignore_ascii_case("epoch") {
-        return Transformed::no(part);
+    if !field.eq_ignore_ascii_case("epoch") {
+        return Transformed::no(expr);
     }
-    let in_a_second = match unit {
+    let units_per_second = match unit {
         TimeUnit::Second => 1.0,
         TimeUnit::Millisecond => 1e3,
         TimeUnit::Microsecond => 1e6,
         TimeUnit::Nanosecond => 1e9,
     };
-    Transformed::yes(cast(cast(span.clone(), DataType::Int64), DataType::Float64) / lit(in_a_second))
+    Transformed::yes(cast(cast(duration.clone(), DataType::Int64), DataType::Float64) / lit(units_per_second))
 }

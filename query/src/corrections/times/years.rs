@@ -1,7 +1,12 @@
-//! `extract(year FROM time) < 2300` holds for every time.
+//! Compares `extract(year FROM time)` correctly with years outside the timestamp range.
 //!
-//! DataFusion looks for the times of that year, and where there are none because they lie beyond 64 bits it takes the condition to be false
-//! (datafusion-functions 55.2, `date_part`). [`FarYears`] calls a `date_part` that then has the year compared.
+//! DataFusion 55.2 rewrites the comparison to a timestamp range, whose bounds become NULL if they
+//! overflow 64 bits (datafusion-functions, `date_part`):
+//!
+//! `SELECT extract(year FROM t) < 2300 FROM (VALUES (to_timestamp(0))) v(t)`
+//!
+//! Stock DataFusion returns NULL instead of true. [`WrapDatePart`] substitutes a `date_part` that
+//! skips the rewrite in that case.
 
 use std::sync::Arc;
 
@@ -19,29 +24,30 @@ use datafusion::logical_expr::{
 };
 use datafusion::optimizer::AnalyzerRule;
 
-use crate::expressions::all_changed;
+use crate::expressions::rewrite_all_exprs;
 
 const NAME: &str = "date_part";
 
-/// Puts it in the place of DataFusion's; the planner's own calls are changed by [`FarYears`].
+/// Replaces DataFusion's `date_part`. Calls that the planner generates itself are replaced by
+/// [`WrapDatePart`].
 pub(crate) fn register(session: &mut SessionState) {
-    let inner = session.udf(NAME).expect("DataFusion has this function");
-    session.register_udf(Arc::new(ScalarUDF::new_from_impl(DatePart { inner }))).expect("a session takes functions");
+    let inner = session.udf(NAME).expect("built-in function should be registered");
+    session.register_udf(Arc::new(ScalarUDF::new_from_impl(DatePartUdf { inner }))).expect("registering a function cannot fail");
 }
 
-/// The rule.
+/// Analyzer rule that substitutes [`DatePartUdf`] for DataFusion's `date_part`.
 #[derive(Debug)]
-pub(crate) struct FarYears;
+pub(crate) struct WrapDatePart;
 
-impl AnalyzerRule for FarYears {
+impl AnalyzerRule for WrapDatePart {
     fn name(&self) -> &str {
-        "far_years"
+        "wrap_date_part"
     }
 
     fn analyze(&self, plan: LogicalPlan, _config: &ConfigOptions) -> Result<LogicalPlan> {
-        all_changed(plan, |part| match part {
+        rewrite_all_exprs(plan, |expr| match expr {
             Expr::ScalarFunction(ScalarFunction { func, args }) if func.name() == NAME => {
-                let func = Arc::new(ScalarUDF::new_from_impl(DatePart { inner: func }));
+                let func = Arc::new(ScalarUDF::new_from_impl(DatePartUdf { inner: func }));
                 Transformed::yes(Expr::ScalarFunction(ScalarFunction { func, args }))
             }
             other => Transformed::no(other),
@@ -50,11 +56,11 @@ impl AnalyzerRule for FarYears {
 }
 
 #[derive(Debug, PartialEq, Eq, Hash)]
-struct DatePart {
+struct DatePartUdf {
     inner: Arc<ScalarUDF>,
 }
 
-impl ScalarUDFImpl for DatePart {
+impl ScalarUDFImpl for DatePartUdf {
     fn name(&self) -> &str {
         NAME
     }
@@ -67,8 +73,8 @@ impl ScalarUDFImpl for DatePart {
         self.inner.signature()
     }
 
-    fn return_type(&self, given: &[DataType]) -> Result<DataType> {
-        self.inner.return_type(given)
+    fn return_type(&self, arg_types: &[DataType]) -> Result<DataType> {
+        self.inner.return_type(arg_types)
     }
 
     fn return_field_from_args(&self, args: ReturnFieldArgs) -> Result<FieldRef> {
@@ -82,7 +88,7 @@ impl ScalarUDFImpl for DatePart {
     fn preimage(&self, args: &[Expr], year: &Expr, info: &SimplifyContext) -> Result<PreimageResult> {
         Ok(match self.inner.preimage(args, year, info)? {
             PreimageResult::Range { interval, .. } if interval.lower().is_null() || interval.upper().is_null() => PreimageResult::None,
-            image => image,
+            result => result,
         })
     }
 

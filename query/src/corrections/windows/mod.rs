@@ -1,12 +1,16 @@
-//! Window functions and their frames.
+//! Workarounds for window functions and frames in DataFusion 55.2. For example:
 //!
-//! | file | what is corrected |
+//! `SELECT sum(x) OVER (ROWS 1 PRECEDING) FROM (VALUES (1e17), (1.0), (2.0)) t(x)`
+//!
+//! Stock DataFusion returns 0 for the last row instead of 3.
+//!
+//! | Module | Problem |
 //! |---|---|
-//! | `named_windows` | what a window adds to one with a name, which it reads over |
-//! | `ranges`, `null_keys` | `RANGE` by a number without a unit, over what it cannot count with, or where the order is NULL |
-//! | `moving` | what has left a frame and still counts; functions that it does not have for a frame that moves |
-//! | `other_rows` | `lead` and `lag` with `IGNORE NULLS` |
-//! | `window_limits` | rows that a `LIMIT` would keep from a window |
+//! | `named_windows` | References to named windows are ignored |
+//! | `ranges`, `null_keys` | `RANGE` frames with unitless offsets, unsupported types or NULL keys |
+//! | `sliding` | Values that have left a sliding frame still affect the result |
+//! | `value_functions` | `lead` and `lag` with `IGNORE NULLS` lose values |
+//! | `window_limits` | `LIMIT` is pushed below a window function |
 
 pub(crate) mod moving;
 pub(crate) mod named_windows;

@@ -1,7 +1,13 @@
-//! `sum(v) OVER (w ORDER BY time)`: windows with a name, written out.
+//! Inlines named windows.
 //!
-//! DataFusion knows a name only as `OVER w` in the list after SELECT. It reads over one in parentheses, and in ORDER BY and QUALIFY over the
-//! whole OVER. As in PostgreSQL a window may add to one that is named before it, but no PARTITION BY, no second ORDER BY, and nothing to a frame.
+//! DataFusion 55.2 resolves a window name only as `OVER w` in the select list. It ignores a name in
+//! parentheses, and ignores the whole `OVER w` in `ORDER BY` and `QUALIFY`:
+//!
+//! `SELECT sum(v) OVER (w ORDER BY v) FROM (VALUES (1), (2)) t(v) WINDOW w AS (PARTITION BY v)`
+//!
+//! Stock DataFusion returns 1, 3 instead of 1, 2. As in PostgreSQL, a window may extend one that is
+//! defined before it, but cannot add `PARTITION BY`, override `ORDER BY`, or extend a window that
+//! has a frame.
 
 use std::collections::HashMap;
 use std::ops::ControlFlow;
@@ -14,57 +20,59 @@ use datafusion::sql::sqlparser::ast::{
 use crate::Result;
 use crate::error::Error;
 
-/// Bytes that the windows of a statement may have where their names stood: a long one may be named often.
-const MAX_WRITTEN_BYTES: usize = 4 << 20;
+/// Maximum total size of the inlined definitions in one statement, since a long definition may be
+/// referenced many times.
+const MAX_INLINED_BYTES: usize = 4 << 20;
 
-/// Writes them out; refuses a statement that names one that is not there.
-pub(crate) fn write_out(statement: &mut Statement) -> Result<()> {
-    statement.visit(&mut Windows::default()).break_value().map_or(Ok(()), Err)
+/// Replaces each window reference with its definition. Returns an error if a window is undefined or
+/// extended illegally.
+pub(crate) fn inline_named_windows(statement: &mut Statement) -> Result<()> {
+    statement.visit(&mut WindowInliner::default()).break_value().map_or(Ok(()), Err)
 }
 
-type Named = HashMap<String, WindowSpec>;
+type WindowDefinitions = HashMap<String, WindowSpec>;
 
 #[derive(Default)]
-struct Windows {
-    /// Those of each query and SELECT that is being read.
-    named: Vec<Named>,
-    written_bytes: usize,
+struct WindowInliner {
+    /// Window definitions of each enclosing query and `SELECT`.
+    scopes: Vec<WindowDefinitions>,
+    inlined_bytes: usize,
 }
 
-impl VisitorMut for Windows {
+impl VisitorMut for WindowInliner {
     type Break = Error;
 
     fn pre_visit_query(&mut self, query: &mut Query) -> ControlFlow<Error> {
-        // ORDER BY stands beside the SELECT, and may name its windows.
+        // `ORDER BY` belongs to the query rather than the `SELECT`, but may reference its windows.
         match query.body.as_ref() {
-            SetExpr::Select(select) => self.begin(select),
+            SetExpr::Select(select) => self.enter_select(select),
             _ => {
-                self.named.push(Named::new());
+                self.scopes.push(WindowDefinitions::new());
                 ControlFlow::Continue(())
             }
         }
     }
 
     fn post_visit_query(&mut self, _query: &mut Query) -> ControlFlow<Error> {
-        self.named.pop();
+        self.scopes.pop();
         ControlFlow::Continue(())
     }
 
     fn pre_visit_select(&mut self, select: &mut Select) -> ControlFlow<Error> {
-        self.begin(select)
+        self.enter_select(select)
     }
 
     fn post_visit_select(&mut self, _select: &mut Select) -> ControlFlow<Error> {
-        self.named.pop();
+        self.scopes.pop();
         ControlFlow::Continue(())
     }
 
     fn pre_visit_expr(&mut self, expression: &mut Expr) -> ControlFlow<Error> {
         if let Expr::Function(call) = expression
-            && let Some(named) = self.named.last()
+            && let Some(definitions) = self.scopes.last()
             && let Some(window) = call.over.take()
         {
-            match written_out(window, named, &mut self.written_bytes).map(with_quoted_intervals).and_then(within_reach) {
+            match resolve_window(window, definitions, &mut self.inlined_bytes).map(quote_frame_intervals).and_then(validate_frame_offsets) {
                 Ok(window) => call.over = Some(WindowType::WindowSpec(window)),
                 Err(e) => return ControlFlow::Break(e),
             }
@@ -73,14 +81,14 @@ impl VisitorMut for Windows {
     }
 }
 
-impl Windows {
-    fn begin(&mut self, select: &Select) -> ControlFlow<Error> {
-        let mut named = Named::new();
+impl WindowInliner {
+    fn enter_select(&mut self, select: &Select) -> ControlFlow<Error> {
+        let mut definitions = WindowDefinitions::new();
         for NamedWindowDefinition(name, window) in &select.named_window {
-            // One that names its own window would be written out without end.
-            visit_expressions(window, |part| match part {
+            // A self-referencing definition would be inlined forever.
+            visit_expressions(window, |expr| match expr {
                 Expr::Function(call) if call.over.is_some() => {
-                    let message = format!("window {name} has a window function in it: compute that in a query within");
+                    let message = format!("the definition of window {name} contains a window function; compute it in a subquery");
                     ControlFlow::Break(Error::sql_at(message, name.span.start))
                 }
                 _ => ControlFlow::Continue(()),
@@ -89,76 +97,77 @@ impl Windows {
                 NamedWindowExpr::NamedWindow(other) => WindowType::NamedWindow(other),
                 NamedWindowExpr::WindowSpec(window) => WindowType::WindowSpec(window),
             };
-            match written_out(window, &named, &mut self.written_bytes) {
-                Ok(window) => named.insert(name.value.clone(), window),
+            match resolve_window(window, &definitions, &mut self.inlined_bytes) {
+                Ok(window) => definitions.insert(name.value.clone(), window),
                 Err(e) => return ControlFlow::Break(e),
             };
         }
-        self.named.push(named);
+        self.scopes.push(definitions);
         ControlFlow::Continue(())
     }
 }
 
-fn written_out(window: WindowType, named: &Named, written_bytes: &mut usize) -> Result<WindowSpec> {
-    let (name, added) = match window {
+fn resolve_window(window: WindowType, definitions: &WindowDefinitions, inlined_bytes: &mut usize) -> Result<WindowSpec> {
+    let (name, extension) = match window {
         WindowType::NamedWindow(name) => (name, None),
         WindowType::WindowSpec(mut window) => match window.window_name.take() {
             Some(name) => (name, Some(window)),
             None => return Ok(window),
         },
     };
-    let Some(window) = named.get(&name.value) else {
-        let message = format!("there is no window {name}: name it in WINDOW {name} AS (…), before those that add to it");
+    let Some(window) = definitions.get(&name.value) else {
+        let message = format!("undefined window {name}; define it with WINDOW {name} AS (…) before any window that extends it");
         return Err(Error::sql_at(message, name.span.start));
     };
-    *written_bytes += window.to_string().len();
-    if *written_bytes > MAX_WRITTEN_BYTES {
-        let what = "windows are named too often: written out, their bytes are too many".to_owned();
-        return Err(Error::TooLarge { what, limit: MAX_WRITTEN_BYTES, setting: "" });
+    *inlined_bytes += window.to_string().len();
+    if *inlined_bytes > MAX_INLINED_BYTES {
+        let what = "the named windows expand to too many bytes".to_owned();
+        return Err(Error::TooLarge { description: what, limit: MAX_INLINED_BYTES, setting: "" });
     }
     let mut window = window.clone();
-    let Some(added) = added else { return Ok(window) };
-    let adds = !added.order_by.is_empty() || added.window_frame.is_some();
-    let why = if !added.partition_by.is_empty() {
-        "cannot have a PARTITION BY: only that one can"
-    } else if !added.order_by.is_empty() && !window.order_by.is_empty() {
-        "cannot have an ORDER BY: that one has it"
-    } else if adds && window.window_frame.is_some() {
-        "cannot add to it: that one has a frame"
+    let Some(extension) = extension else { return Ok(window) };
+    let has_clauses = !extension.order_by.is_empty() || extension.window_frame.is_some();
+    let reason = if !extension.partition_by.is_empty() {
+        "cannot have its own PARTITION BY"
+    } else if !extension.order_by.is_empty() && !window.order_by.is_empty() {
+        "cannot override its ORDER BY"
+    } else if has_clauses && window.window_frame.is_some() {
+        "cannot add clauses, because that window has a frame"
     } else {
-        if !added.order_by.is_empty() {
-            window.order_by = added.order_by;
+        if !extension.order_by.is_empty() {
+            window.order_by = extension.order_by;
         }
-        window.window_frame = added.window_frame.or(window.window_frame);
+        window.window_frame = extension.window_frame.or(window.window_frame);
         return Ok(window);
     };
-    Err(Error::sql_at(format!("a window that begins with {name} {why}"), name.span.start))
+    Err(Error::sql_at(format!("a window that extends {name} {reason}"), name.span.start))
 }
 
-/// `INTERVAL 1 DAY` is known everywhere but in a frame, where it has to be `INTERVAL '1' DAY`.
-fn with_quoted_intervals(mut window: WindowSpec) -> WindowSpec {
+/// Quotes the number in a frame bound such as `INTERVAL 1 DAY`, which DataFusion accepts everywhere
+/// except in frames.
+fn quote_frame_intervals(mut window: WindowSpec) -> WindowSpec {
     for bound in window.window_frame.iter_mut().flat_map(|frame| std::iter::once(&mut frame.start_bound).chain(&mut frame.end_bound)) {
-        if let WindowFrameBound::Preceding(Some(far)) | WindowFrameBound::Following(Some(far)) = bound
-            && let Expr::Interval(interval) = far.as_mut()
-            && let Expr::Value(written) = interval.value.as_mut()
-            && let Value::Number(number, _) = &mut written.value
+        if let WindowFrameBound::Preceding(Some(offset)) | WindowFrameBound::Following(Some(offset)) = bound
+            && let Expr::Interval(interval) = offset.as_mut()
+            && let Expr::Value(literal) = interval.value.as_mut()
+            && let Value::Number(number, _) = &mut literal.value
         {
-            written.value = Value::SingleQuotedString(std::mem::take(number));
+            literal.value = Value::SingleQuotedString(std::mem::take(number));
         }
     }
     window
 }
 
-/// Refuses a frame of so many rows or groups that DataFusion, counting them, would go on from the other end.
-fn within_reach(window: WindowSpec) -> Result<WindowSpec> {
+/// Rejects a `ROWS` or `GROUPS` offset so large that DataFusion's index arithmetic would wrap.
+fn validate_frame_offsets(window: WindowSpec) -> Result<WindowSpec> {
     let frame = window.window_frame.iter().filter(|frame| frame.units != WindowFrameUnits::Range);
     for bound in frame.flat_map(|frame| std::iter::once(&frame.start_bound).chain(&frame.end_bound)) {
-        if let WindowFrameBound::Preceding(Some(far)) | WindowFrameBound::Following(Some(far)) = bound
-            // DataFusion takes INTERVAL '5' for 5.
-            && let far = far.to_string().replace(|letter: char| !letter.is_ascii_digit(), "")
-            && far.parse::<u64>().is_ok_and(|far| i64::try_from(far).is_err())
+        if let WindowFrameBound::Preceding(Some(offset)) | WindowFrameBound::Following(Some(offset)) = bound
+            // DataFusion treats `INTERVAL '5'` as 5.
+            && let offset = offset.to_string().replace(|letter: char| !letter.is_ascii_digit(), "")
+            && offset.parse::<u64>().is_ok_and(|offset| i64::try_from(offset).is_err())
         {
-            return Err(Error::sql(format!("a frame cannot reach {far} rows or groups far: UNBOUNDED has all of them")));
+            return Err(Error::sql(format!("window frame offset {offset} is too large; use UNBOUNDED")));
         }
     }
     Ok(window)

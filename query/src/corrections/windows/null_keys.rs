@@ -1,7 +1,14 @@
-//! `RANGE BETWEEN … AND n PRECEDING` has all rows with a key that is NULL in the frame of each of them.
+//! Handles NULL sort keys in `RANGE BETWEEN … AND n PRECEDING` frames.
 //!
-//! DataFusion takes such a frame to need no later row (datafusion-expr 55.2, `WindowFrame::new_bounds`), and counts those of one batch
-//! without the next. Where there may be NULL, [`NullKeys`] gives the function all rows of a partition at once.
+//! All rows with a NULL key are peers and belong to each other's frame. DataFusion 55.2 assumes
+//! that such a frame never needs later rows, and evaluates it one batch at a time (datafusion-expr,
+//! `WindowFrame::new_bounds`):
+//!
+//! `SELECT min(n) FROM (SELECT count(*) OVER (ORDER BY nullif(value, value) RANGE BETWEEN 3
+//! PRECEDING AND 1 PRECEDING) AS n FROM range(20000))`
+//!
+//! Stock DataFusion returns 8192, its batch size, instead of 20000. If the key is nullable,
+//! [`BufferNullableRangeWindows`] evaluates the window over whole partitions.
 
 use std::sync::Arc;
 
@@ -15,13 +22,14 @@ use datafusion::physical_optimizer::PhysicalOptimizerRule;
 use datafusion::physical_plan::windows::{BoundedWindowAggExec, WindowAggExec};
 use datafusion::physical_plan::{ExecutionPlan, InputOrderMode};
 
-/// The optimizer rule. It comes last: DataFusion chooses the step anew whenever it moves sorts.
+/// Physical optimizer rule that replaces the affected `BoundedWindowAggExec` with `WindowAggExec`.
+/// Runs last, because DataFusion chooses the operator again whenever it moves sorts.
 #[derive(Debug)]
-pub(crate) struct NullKeys;
+pub(crate) struct BufferNullableRangeWindows;
 
-impl PhysicalOptimizerRule for NullKeys {
+impl PhysicalOptimizerRule for BufferNullableRangeWindows {
     fn name(&self) -> &str {
-        "NullKeys"
+        "BufferNullableRangeWindows"
     }
 
     fn schema_check(&self) -> bool {
@@ -29,24 +37,24 @@ impl PhysicalOptimizerRule for NullKeys {
     }
 
     fn optimize(&self, plan: Arc<dyn ExecutionPlan>, _config: &ConfigOptions) -> Result<Arc<dyn ExecutionPlan>> {
-        let plan = plan.transform_up(|step| {
-            let Some(window) = step.downcast_ref::<BoundedWindowAggExec>() else { return Ok(Transformed::no(step)) };
+        let plan = plan.transform_up(|operator| {
+            let Some(window) = operator.downcast_ref::<BoundedWindowAggExec>() else { return Ok(Transformed::no(operator)) };
             let (functions, input) = (window.window_expr(), window.input());
-            // Only where the rows of a partition come together can they be held.
+            // `WindowAggExec` requires the rows of each partition to be contiguous.
             let is_sorted = window.input_order_mode == InputOrderMode::Sorted;
-            if !is_sorted || !functions.iter().any(|function| needs_all(function, &input.schema())) {
-                return Ok(Transformed::no(step));
+            if !is_sorted || !functions.iter().any(|function| needs_whole_partition(function, &input.schema())) {
+                return Ok(Transformed::no(operator));
             }
-            let whole = WindowAggExec::try_new(functions.to_vec(), input.clone(), !window.partition_keys().is_empty())?;
-            Ok(Transformed::yes(Arc::new(whole) as Arc<dyn ExecutionPlan>))
+            let buffered = WindowAggExec::try_new(functions.to_vec(), input.clone(), !window.partition_keys().is_empty())?;
+            Ok(Transformed::yes(Arc::new(buffered) as Arc<dyn ExecutionPlan>))
         })?;
         Ok(plan.data)
     }
 }
 
-fn needs_all(function: &Arc<dyn WindowExpr>, input: &Schema) -> bool {
+fn needs_whole_partition(function: &Arc<dyn WindowExpr>, input: &Schema) -> bool {
     let frame = function.get_window_frame();
     let ends_before = matches!(&frame.end_bound, WindowFrameBound::Preceding(n) if !n.is_null());
-    let may_be_null = || function.order_by().iter().any(|by| by.expr.nullable(input).unwrap_or(true));
+    let may_be_null = || function.order_by().iter().any(|key| key.expr.nullable(input).unwrap_or(true));
     frame.units == WindowFrameUnits::Range && ends_before && may_be_null()
 }

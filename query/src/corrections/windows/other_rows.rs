@@ -1,6 +1,13 @@
-//! Window functions that give the value of another row: they can be stopped, whatever they copy.
+//! Wraps the window functions that return a value from another row, to fix `IGNORE NULLS` and to
+//! make them cancellable while they copy large values.
 //!
-//! `lead` and `lag` with `IGNORE NULLS` get all rows of a partition at once. DataFusion can also do with the few rows between; it then loses values where the next ones are NULL (`WindowShiftEvaluator::evaluate`).
+//! The streaming evaluation of `lead` and `lag` with `IGNORE NULLS` in DataFusion 55.2 loses values
+//! when the following rows are NULL (`WindowShiftEvaluator::evaluate`):
+//!
+//! `SELECT lead(nullif(value % 3, 0), 2) IGNORE NULLS OVER (ORDER BY value) FROM range(8)`
+//!
+//! Stock DataFusion returns NULL for the fifth row instead of 1. Here these calls are evaluated
+//! over the whole partition.
 
 use std::sync::Arc;
 
@@ -13,20 +20,20 @@ use datafusion::logical_expr::function::{ExpressionArgs, PartitionEvaluatorArgs,
 use datafusion::logical_expr::{Documentation, PartitionEvaluator, ReversedUDWF, Signature, WindowUDF, WindowUDFImpl};
 use datafusion::physical_plan::PhysicalExpr;
 
-use crate::stop::stoppable_values;
+use crate::stop::cancellable_evaluator;
 
-/// Takes the place of DataFusion's functions in a session.
+/// Replaces DataFusion's versions of these window functions.
 pub(crate) fn register(session: &mut SessionState) {
     for name in ["lead", "lag", "first_value", "last_value", "nth_value"] {
-        let inner = session.udwf(name).expect("DataFusion has this function");
-        session.register_udwf(Arc::new(WindowUDF::new_from_impl(OfOtherRow(inner)))).expect("a session takes functions");
+        let inner = session.udwf(name).expect("built-in function should be registered");
+        session.register_udwf(Arc::new(WindowUDF::new_from_impl(ValueFunctionUdwf(inner)))).expect("registering a function cannot fail");
     }
 }
 
 #[derive(Debug, PartialEq, Eq, Hash)]
-struct OfOtherRow(Arc<WindowUDF>);
+struct ValueFunctionUdwf(Arc<WindowUDF>);
 
-impl WindowUDFImpl for OfOtherRow {
+impl WindowUDFImpl for ValueFunctionUdwf {
     fn name(&self) -> &str {
         self.0.name()
     }
@@ -40,22 +47,22 @@ impl WindowUDFImpl for OfOtherRow {
     }
 
     fn partition_evaluator(&self, args: PartitionEvaluatorArgs) -> Result<Box<dyn PartitionEvaluator>> {
-        let skips = args.ignore_nulls() && matches!(self.name(), "lead" | "lag");
+        let skips_nulls = args.ignore_nulls() && matches!(self.name(), "lead" | "lag");
         let inner = self.0.inner().partition_evaluator(args)?;
-        Ok(if skips { Box::new(AtOnce(inner)) } else { stoppable_values(inner) })
+        Ok(if skips_nulls { Box::new(WholePartitionEvaluator(inner)) } else { cancellable_evaluator(inner) })
     }
 
     fn field(&self, args: WindowUDFFieldArgs) -> Result<FieldRef> {
         self.0.inner().field(args)
     }
 
-    fn coerce_types(&self, given: &[DataType]) -> Result<Vec<DataType>> {
-        self.0.inner().coerce_types(given)
+    fn coerce_types(&self, arg_types: &[DataType]) -> Result<Vec<DataType>> {
+        self.0.inner().coerce_types(arg_types)
     }
 
     fn reverse_expr(&self) -> ReversedUDWF {
         match self.0.inner().reverse_expr() {
-            ReversedUDWF::Reversed(inner) => ReversedUDWF::Reversed(Arc::new(WindowUDF::new_from_impl(OfOtherRow(inner)))),
+            ReversedUDWF::Reversed(inner) => ReversedUDWF::Reversed(Arc::new(WindowUDF::new_from_impl(ValueFunctionUdwf(inner)))),
             other => other,
         }
     }
@@ -66,9 +73,9 @@ impl WindowUDFImpl for OfOtherRow {
 }
 
 #[derive(Debug)]
-struct AtOnce(Box<dyn PartitionEvaluator>);
+struct WholePartitionEvaluator(Box<dyn PartitionEvaluator>);
 
-impl PartitionEvaluator for AtOnce {
+impl PartitionEvaluator for WholePartitionEvaluator {
     fn evaluate_all(&mut self, values: &[ArrayRef], rows: usize) -> Result<ArrayRef> {
         self.0.evaluate_all(values, rows)
     }

@@ -1,8 +1,13 @@
-//! `RANGE` frames, which any window has that is ordered and names no other.
+//! Fixes or rejects `RANGE` frames, which are the default for any window with `ORDER BY`.
 //!
-//! DataFusion takes it for a mistake of its own where the order is by a span of time, a time of day or whatever else it cannot count with, also if
-//! nothing is to be counted; and a number without a unit for months where the order is by a time (datafusion-optimizer 55.2,
-//! `coerce_window_frame`). A frame that reaches to the ends or to the row's peers is the same in `GROUPS`; the others are refused.
+//! DataFusion 55.2 raises an internal error if the sort key is a duration, a time of day or another
+//! type without range arithmetic, even if the frame has no offset. Over timestamps it reads a
+//! unitless offset as months (datafusion-optimizer, `coerce_window_frame`):
+//!
+//! `SELECT rank() OVER (ORDER BY to_timestamp(value) - to_timestamp(0)) FROM range(2)`
+//!
+//! Stock DataFusion fails with "Cannot run range queries on datatype: Duration(ns)". A frame
+//! without offsets is rewritten to the equivalent `GROUPS` frame; the other cases are rejected.
 
 use datafusion::arrow::datatypes::DataType;
 use datafusion::common::config::ConfigOptions;
@@ -12,73 +17,78 @@ use datafusion::logical_expr::type_coercion::is_datetime;
 use datafusion::logical_expr::{Expr, ExprSchemable, LogicalPlan, WindowFrame, WindowFrameBound, WindowFrameUnits};
 use datafusion::optimizer::AnalyzerRule;
 
-use crate::expressions::all_changed_by_type;
+use crate::expressions::rewrite_all_exprs_with_schema;
 
-/// The rule. It comes before the types are agreed on.
+/// Analyzer rule that rewrites and validates `RANGE` frames. Runs before type coercion.
 #[derive(Debug)]
-pub(crate) struct Ranges;
+pub(crate) struct RewriteRangeFrames;
 
-impl AnalyzerRule for Ranges {
+impl AnalyzerRule for RewriteRangeFrames {
     fn name(&self) -> &str {
-        "ranges"
+        "rewrite_range_frames"
     }
 
     fn analyze(&self, plan: LogicalPlan, _config: &ConfigOptions) -> Result<LogicalPlan> {
-        Ok(all_changed_by_type(plan, with_frame_that_suits)?.transform_up_with_subqueries(named_alike)?.data)
+        Ok(rewrite_all_exprs_with_schema(plan, rewrite_frame)?.transform_up_with_subqueries(alias_sibling_calls)?.data)
     }
 }
 
-/// A call with another frame keeps its name by an alias. Those beside it get one too: else DataFusion writes what they are ordered by in two ways
-/// when it computes that once, and takes it for two orders.
-fn named_alike(step: LogicalPlan) -> Result<Transformed<LogicalPlan>> {
+/// Aliases all calls of a window node if one of them has an alias, as a rewritten call does to keep
+/// its name. Otherwise common subexpression elimination spells their shared sort key in two ways,
+/// and DataFusion sees two different orderings.
+fn alias_sibling_calls(plan_node: LogicalPlan) -> Result<Transformed<LogicalPlan>> {
     let has_alias = |call: &Expr| matches!(call, Expr::Alias(_));
-    if !matches!(&step, LogicalPlan::Window(window) if window.window_expr.iter().any(has_alias)) {
-        return Ok(Transformed::no(step));
+    if !matches!(&plan_node, LogicalPlan::Window(window) if window.window_expr.iter().any(has_alias)) {
+        return Ok(Transformed::no(plan_node));
     }
-    step.map_expressions(|call| {
+    plan_node.map_expressions(|call| {
         let name = call.schema_name().to_string();
         Ok(Transformed::yes(if has_alias(&call) { call } else { call.alias(name) }))
     })
 }
 
-fn with_frame_that_suits(mut part: Expr, given: &DFSchema) -> Result<Transformed<Expr>> {
-    let Expr::WindowFunction(call) = &mut part else { return Ok(Transformed::no(part)) };
+fn rewrite_frame(mut expr: Expr, schema: &DFSchema) -> Result<Transformed<Expr>> {
+    let Expr::WindowFunction(call) = &mut expr else { return Ok(Transformed::no(expr)) };
     let frame = &call.params.window_frame;
-    // What has no type is refused by the next rule.
-    let kind = call.params.order_by.first().and_then(|by| by.expr.get_type(given).ok());
-    let Some(kind) = kind.filter(|_| frame.units == WindowFrameUnits::Range) else { return Ok(Transformed::no(part)) };
-    let offsets: Vec<&str> = [&frame.start_bound, &frame.end_bound].into_iter().filter_map(offset).collect();
-    if is_datetime(&kind) {
-        return match offsets.iter().find(|far| far.trim().parse::<f64>().is_ok_and(|far| far != 0.0)) {
-            Some(far) => {
-                plan_err!("RANGE {far} over times has no unit: say which, as in INTERVAL '{far} seconds' or INTERVAL '{far} days'")
+    // Type coercion reports an expression without a valid type.
+    let data_type = call.params.order_by.first().and_then(|key| key.expr.get_type(schema).ok());
+    let Some(data_type) = data_type.filter(|_| frame.units == WindowFrameUnits::Range) else { return Ok(Transformed::no(expr)) };
+    let offsets: Vec<&str> = [&frame.start_bound, &frame.end_bound].into_iter().filter_map(bound_offset).collect();
+    if is_datetime(&data_type) {
+        return match offsets.iter().find(|distance| distance.trim().parse::<f64>().is_ok_and(|distance| distance != 0.0)) {
+            Some(distance) => {
+                plan_err!(
+                    "RANGE offset {distance} over timestamps has no unit; use INTERVAL '{distance} seconds' or INTERVAL '{distance} days'"
+                )
             }
-            None => Ok(Transformed::no(part)),
+            None => Ok(Transformed::no(expr)),
         };
     }
-    if is_counted_with(&kind) {
-        return Ok(Transformed::no(part));
+    if supports_range_frames(&data_type) {
+        return Ok(Transformed::no(expr));
     }
-    if let Some(far) = offsets.first() {
-        return plan_err!("RANGE cannot reach {far} far where the order is by {kind}: order by a number or a time, or count ROWS");
+    if let Some(distance) = offsets.first() {
+        return plan_err!(
+            "RANGE offset {distance} is not supported for a sort key of type {data_type}; order by a number or timestamp, or use ROWS"
+        );
     }
     call.params.window_frame = WindowFrame::new_bounds(WindowFrameUnits::Groups, frame.start_bound.clone(), frame.end_bound.clone());
-    Ok(Transformed::yes(part))
+    Ok(Transformed::yes(expr))
 }
 
-/// How far a bound is from its row, as it was written.
-fn offset(bound: &WindowFrameBound) -> Option<&str> {
+/// Returns the offset of a frame bound as it was written.
+fn bound_offset(bound: &WindowFrameBound) -> Option<&str> {
     match bound {
-        WindowFrameBound::Preceding(far) | WindowFrameBound::Following(far) => far.try_as_str().flatten(),
+        WindowFrameBound::Preceding(distance) | WindowFrameBound::Following(distance) => distance.try_as_str().flatten(),
         WindowFrameBound::CurrentRow => None,
     }
 }
 
-/// Whether DataFusion takes an order by this type.
-fn is_counted_with(kind: &DataType) -> bool {
-    match kind {
-        DataType::Dictionary(_, values) => is_counted_with(values),
+/// Returns whether DataFusion supports `RANGE` frames over this non-datetime type.
+fn supports_range_frames(data_type: &DataType) -> bool {
+    match data_type {
+        DataType::Dictionary(_, values) => supports_range_frames(values),
         DataType::List(_) | DataType::LargeList(_) | DataType::FixedSizeList(..) | DataType::Boolean | DataType::Null => true,
-        _ => kind.is_numeric() || kind.is_string(),
+        _ => data_type.is_numeric() || data_type.is_string(),
     }
 }

@@ -1,8 +1,13 @@
-//! `count(*) OVER ()` counts all rows, whatever `ORDER BY … LIMIT` keeps of them.
+//! Keeps `ORDER BY … LIMIT` from being pushed below a window function that needs all rows.
 //!
-//! Where merging its partitions in order saves a sort, DataFusion gives that merge the limit of the sort, also below a window that has to
-//! see all rows (datafusion-physical-optimizer 55.2, `plan_with_order_preserving_variants`). Above such a window the limit is a step of its
-//! own, until DataFusion brings the two together again.
+//! When an order-preserving merge can replace a sort, DataFusion 55.2 gives the merge the limit of
+//! that sort, even below such a window (datafusion-physical-optimizer,
+//! `plan_with_order_preserving_variants`):
+//!
+//! `SELECT value, count(*) OVER () FROM range(20000) WHERE value % 2 = 0 ORDER BY 1 LIMIT 1`
+//!
+//! Stock DataFusion returns a count of 1 instead of 10000. Above such a window the limit is split
+//! into its own operator, which DataFusion later merges back into the sort.
 
 use std::sync::Arc;
 
@@ -16,25 +21,27 @@ use datafusion::physical_plan::limit::GlobalLimitExec;
 use datafusion::physical_plan::sorts::sort::SortExec;
 use datafusion::physical_plan::windows::{BoundedWindowAggExec, WindowAggExec};
 
-/// The optimizer rule. It comes before those that see to orders and partitions.
+/// Physical optimizer rule that separates the limit from a sort above an unpartitioned window. Runs
+/// before orderings and distributions are enforced.
 #[derive(Debug)]
-pub(crate) struct LimitsAboveWindows;
+pub(crate) struct KeepLimitAboveWindow;
 
-impl PhysicalOptimizerRule for LimitsAboveWindows {
+impl PhysicalOptimizerRule for KeepLimitAboveWindow {
     fn optimize(&self, plan: Arc<dyn ExecutionPlan>, _config: &ConfigOptions) -> Result<Arc<dyn ExecutionPlan>> {
-        let is_over_all = |step: &Arc<dyn ExecutionPlan>| Ok(windows_of(step).iter().any(|window| window.partition_by().is_empty()));
-        let plan = plan.transform_up(|step| match step.downcast_ref::<SortExec>() {
-            Some(sort) if sort.fetch().is_some() && step.exists(is_over_all)? => {
+        let has_unpartitioned_window =
+            |operator: &Arc<dyn ExecutionPlan>| Ok(window_exprs(operator).iter().any(|window| window.partition_by().is_empty()));
+        let plan = plan.transform_up(|operator| match operator.downcast_ref::<SortExec>() {
+            Some(sort) if sort.fetch().is_some() && operator.exists(has_unpartitioned_window)? => {
                 let limit = GlobalLimitExec::new(Arc::new(sort.with_fetch(None)), 0, sort.fetch());
                 Ok(Transformed::yes(Arc::new(limit) as Arc<dyn ExecutionPlan>))
             }
-            _ => Ok(Transformed::no(step)),
+            _ => Ok(Transformed::no(operator)),
         })?;
         Ok(plan.data)
     }
 
     fn name(&self) -> &str {
-        "LimitsAboveWindows"
+        "KeepLimitAboveWindow"
     }
 
     fn schema_check(&self) -> bool {
@@ -42,8 +49,8 @@ impl PhysicalOptimizerRule for LimitsAboveWindows {
     }
 }
 
-/// The window functions that a step computes.
-pub(crate) fn windows_of(step: &Arc<dyn ExecutionPlan>) -> &[Arc<dyn WindowExpr>] {
-    let bounded = step.downcast_ref::<BoundedWindowAggExec>().map(BoundedWindowAggExec::window_expr);
-    bounded.or_else(|| step.downcast_ref::<WindowAggExec>().map(WindowAggExec::window_expr)).unwrap_or_default()
+/// Returns the window expressions that an operator computes.
+pub(crate) fn window_exprs(operator: &Arc<dyn ExecutionPlan>) -> &[Arc<dyn WindowExpr>] {
+    let bounded = operator.downcast_ref::<BoundedWindowAggExec>().map(BoundedWindowAggExec::window_expr);
+    bounded.or_else(|| operator.downcast_ref::<WindowAggExec>().map(WindowAggExec::window_expr)).unwrap_or_default()
 }

@@ -1,461 +1,478 @@
-//! Answers when nodes are lost, shards cannot be read, or nobody wants the answer any more: all rows, or an error that names what is
-//! missing, and no work that goes on.
+//! Queries under node loss, unreadable shards and cancellation. A query must return either all rows
+//! or an error that names what is missing, and must leave no work running.
 
 use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_command_that_is_done_in_part_is_not_begun_anew() {
-    let mut fleet = Fleet::start(&["storage", "storage", "storage", "query"], 3, 1).await;
-    fleet.node(3).write(&phones()).await;
-    fleet.kill(fleet.place(fleet.node(3).cluster.find_leader(ShardId(1)).await.unwrap())).await;
+async fn partially_executed_command_is_not_retried() {
+    let mut test_cluster = TestCluster::start(&["storage", "storage", "storage", "query"], 3, 1).await;
+    test_cluster.node(3).write(&phones()).await;
+    test_cluster.kill(test_cluster.index_of(test_cluster.node(3).cluster.find_leader(ShardId(1)).await.unwrap())).await;
     let options = RunOptions { timeout: Some(Duration::from_secs(30)), ..RunOptions::default() };
-    let e = fleet.node(3).csv("FLUSH", options).await.unwrap_err();
-    assert!(e.kind() == model::ErrorKind::TryAgain || matches!(e, Error::Deadline { .. }), "{e:?}");
-    assert_eq!(figure(fleet.node(3), "alluvium_queries_begun_anew_total"), 0);
-    fleet.end().await;
+    let e = test_cluster.node(3).try_query("FLUSH", options).await.unwrap_err();
+    assert!(e.kind() == model::ErrorKind::Unavailable || matches!(e, Error::DeadlineExceeded { .. }), "{e:?}");
+    assert_eq!(metric_value(test_cluster.node(3), "alluvium_queries_begun_anew_total"), 0);
+    test_cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lost_leader_costs_one_more_attempt_and_no_row() {
-    let mut fleet = Fleet::start(&["storage", "storage", "storage", "query"], 3, 3).await;
-    fill(fleet.node(3)).await;
+async fn lost_leader_causes_a_retry_and_loses_no_rows() {
+    let mut test_cluster = TestCluster::start(&["storage", "storage", "storage", "query"], 3, 3).await;
+    populate(test_cluster.node(3)).await;
     let sql = "SELECT os, count(*) AS n, sum(steps) AS s FROM phone GROUP BY os ORDER BY os";
-    let expected = fleet.node(3).ask(sql).await;
-    let led = fleet.node(3).cluster.find_leader(ShardId(0)).await.unwrap();
-    fleet.kill(fleet.place(led)).await;
-    let answer = fleet.node(3).csv(sql, RunOptions::default()).await.unwrap();
-    assert!(figure(fleet.node(3), "alluvium_queries_begun_anew_total") > 0, "it was asked of the lost one first");
-    assert_eq!(answer, expected);
+    let expected = test_cluster.node(3).query(sql).await;
+    let leader = test_cluster.node(3).cluster.find_leader(ShardId(0)).await.unwrap();
+    test_cluster.kill(test_cluster.index_of(leader)).await;
+    let result = test_cluster.node(3).try_query(sql, RunOptions::default()).await.unwrap();
+    assert!(
+        metric_value(test_cluster.node(3), "alluvium_queries_begun_anew_total") > 0,
+        "the first attempt should go to the killed leader"
+    );
+    assert_eq!(result, expected);
     let stale = RunOptions { consistency: Consistency::Stale, ..RunOptions::default() };
-    assert_eq!(fleet.node(3).csv(sql, stale).await.unwrap(), expected);
-    fleet.end().await;
+    assert_eq!(test_cluster.node(3).try_query(sql, stale).await.unwrap(), expected);
+    test_cluster.shutdown().await;
 }
 
-/// A question takes the shard map and the nodes of the shards, then names its tables: one that names `system.refused_lines` can be held
-/// there.
+/// A query takes the shard map and placement before it resolves its tables. One that reads
+/// `system.refused_lines` can be blocked at that point.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_question_that_knows_an_older_shard_map_than_the_shards_begins_anew_and_lacks_no_row() {
-    let fleet = Fleet::start(&["storage", "storage", "storage", "query", "query"], 4, 1).await;
-    fill(fleet.node(3)).await;
-    let held = "(SELECT count(*) FROM system.refused_lines) = 1";
-    let of_all = format!("SELECT os, count(*) AS n, sum(steps) AS s FROM phone WHERE {held} GROUP BY os ORDER BY os");
-    let of_one = format!("SELECT count(*) AS n, sum(steps) AS s FROM phone WHERE device_id = 'p0' AND {held}");
-    let questions = [(0, &of_all), (3, &of_all), (4, &of_one)];
-    let ask = || futures::future::join_all(questions.iter().map(|(i, sql)| fleet.node(*i).ask(sql)));
-    let begun_anew = || questions.map(|(i, _)| figure(fleet.node(i), "alluvium_queries_begun_anew_total"));
+async fn query_with_a_stale_shard_map_is_retried_and_loses_no_rows() {
+    let test_cluster = TestCluster::start(&["storage", "storage", "storage", "query", "query"], 4, 1).await;
+    populate(test_cluster.node(3)).await;
+    let blocking_predicate = "(SELECT count(*) FROM system.refused_lines) = 1";
+    let all_devices_sql =
+        format!("SELECT os, count(*) AS n, sum(steps) AS s FROM phone WHERE {blocking_predicate} GROUP BY os ORDER BY os");
+    let one_device_sql = format!("SELECT count(*) AS n, sum(steps) AS s FROM phone WHERE device_id = 'p0' AND {blocking_predicate}");
+    let queries = [(0, &all_devices_sql), (3, &all_devices_sql), (4, &one_device_sql)];
+    let run_all = || futures::future::join_all(queries.iter().map(|(i, sql)| test_cluster.node(*i).query(sql)));
+    let retry_counts = || queries.map(|(i, _)| metric_value(test_cluster.node(i), "alluvium_queries_begun_anew_total"));
 
-    let cluster = &fleet.node(3).cluster;
+    let cluster = &test_cluster.node(3).cluster;
     let database = cluster.catalog().database("default").unwrap().id;
     for is_split in [true, false] {
-        // From here on all that are asked know who leads.
-        let (expected, before) = (ask().await, begun_anew());
+        // After this round, every coordinator knows the leaders.
+        let (expected, before) = (run_all().await, retry_counts());
         let shard = cluster.shard_map().range_of(routing_hash_of_tag(database, "p0")).shard;
-        let busy = questions.map(|(i, _)| {
-            let (busy, held) = std::sync::mpsc::sync_channel::<()>(0);
-            *fleet.node(i).held.lock() = Some(held);
-            busy
+        let senders = queries.map(|(i, _)| {
+            let (sender, receiver) = std::sync::mpsc::sync_channel::<()>(0);
+            *test_cluster.node(i).blocker.lock() = Some(receiver);
+            sender
         });
-        let changing = async {
-            let are_held = || async { questions.iter().all(|(i, _)| fleet.node(*i).held.lock().is_none()) };
-            fleet.until("all questions have their map", are_held).await;
+        let reconfigure = async {
+            let are_blocked = || async { queries.iter().all(|(i, _)| test_cluster.node(*i).blocker.lock().is_none()) };
+            test_cluster.wait_until("all queries have taken their shard map", are_blocked).await;
             if is_split {
-                let new = cluster.split(shard, None).await.unwrap();
-                fleet.until("the shard is split", || async { cluster.shards().contains(&new) }).await;
+                let new = cluster.split_shard(shard, None).await.unwrap();
+                test_cluster.wait_until("the shard is split", || async { cluster.shards().contains(&new) }).await;
             } else {
                 let from = cluster.replicas(shard)[0];
-                let to = (0..3).map(|i| fleet.node(i).cluster.node_id()).find(|node| *node != from).unwrap();
-                cluster.place(shard, vec![from], vec![to]).await.unwrap();
-                let old = &fleet.node(fleet.place(from)).cluster;
-                fleet.until("the shard has moved", || async { old.read_stale(shard).is_err() }).await;
+                let to = (0..3).map(|i| test_cluster.node(i).cluster.node_id()).find(|node| *node != from).unwrap();
+                cluster.set_placement(shard, vec![from], vec![to]).await.unwrap();
+                let old = &test_cluster.node(test_cluster.index_of(from)).cluster;
+                test_cluster.wait_until("the shard has moved", || async { old.read_stale(shard).is_err() }).await;
             }
-            drop(busy);
+            drop(senders);
         };
-        let (answers, ()) = futures::join!(ask(), changing);
-        assert_eq!(answers, expected, "split: {is_split}");
-        let after = begun_anew();
+        let (results, ()) = futures::join!(run_all(), reconfigure);
+        assert_eq!(results, expected, "split: {is_split}");
+        let after = retry_counts();
         assert!(before.iter().zip(after).all(|(before, after)| *before < after), "split: {is_split}, {before:?}, {after:?}");
     }
-    fleet.end().await;
+    test_cluster.shutdown().await;
 }
 
-/// It is passed on as it is, without a plan and without a thread for queries.
+/// Such a statement is forwarded as text, without planning and without using a query thread.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_statement_of_a_known_form_ends_and_begins_anew_as_others_do() {
-    let mut fleet = Fleet::start(&["storage", "storage", "storage", "query"], 1, 3).await;
-    fill(fleet.node(3)).await;
+async fn forwarded_statement_times_out_and_retries_like_any_other() {
+    let mut test_cluster = TestCluster::start(&["storage", "storage", "storage", "query"], 1, 3).await;
+    populate(test_cluster.node(3)).await;
     let names = ["a", "b", "c", "d", "e", "f", "g"];
-    let all = |part: fn(&str) -> String, between: &str| names.map(part).join(between);
-    let of_one = all(|name| format!("{name}.device_id = 'p1'"), " AND ");
-    let sum = all(|name| format!("{name}.celsius"), " + ");
-    let endless = format!("SELECT count(*) FROM {} WHERE {of_one} AND sin({sum}) > 2", all(|name| format!("phone {name}"), ", "));
+    let join_all = |render: fn(&str) -> String, separator: &str| names.map(render).join(separator);
+    let one_device_sql = join_all(|name| format!("{name}.device_id = 'p1'"), " AND ");
+    let sum = join_all(|name| format!("{name}.celsius"), " + ");
+    let endless =
+        format!("SELECT count(*) FROM {} WHERE {one_device_sql} AND sin({sum}) > 2", join_all(|name| format!("phone {name}"), ", "));
     for attempt in 0..3 {
         let options = RunOptions { timeout: Some(Duration::from_millis(500)), ..RunOptions::default() };
-        let ended = fleet.node(3).csv(&endless, options).await;
-        assert!(matches!(ended, Err(Error::Deadline { .. } | Error::Ended { .. })), "{attempt}: {ended:?}");
+        let outcome = test_cluster.node(3).try_query(&endless, options).await;
+        assert!(matches!(outcome, Err(Error::DeadlineExceeded { .. } | Error::RemoteCancelled { .. })), "{attempt}: {outcome:?}");
     }
-    let of = |device: i64| format!("SELECT count(*) AS n, sum(steps) AS s FROM phone WHERE device_id = 'p{device}'");
+    let device_sql = |device: i64| format!("SELECT count(*) AS n, sum(steps) AS s FROM phone WHERE device_id = 'p{device}'");
     let mut expected = Vec::new();
     for device in 0..4 {
-        expected.push(fleet.node(3).ask(&of(device)).await);
+        expected.push(test_cluster.node(3).query(&device_sql(device)).await);
     }
-    let led = fleet.node(3).cluster.find_leader(ShardId(0)).await.unwrap();
-    fleet.kill(fleet.place(led)).await;
+    let leader = test_cluster.node(3).cluster.find_leader(ShardId(0)).await.unwrap();
+    test_cluster.kill(test_cluster.index_of(leader)).await;
     for device in 0..4 {
-        assert_eq!(fleet.node(3).ask(&of(device)).await, expected[device as usize]);
+        assert_eq!(test_cluster.node(3).query(&device_sql(device)).await, expected[device as usize]);
     }
-    assert!(figure(fleet.node(3), "alluvium_queries_begun_anew_total") > 0, "it was asked of the lost one first");
-    fleet.end().await;
+    assert!(
+        metric_value(test_cluster.node(3), "alluvium_queries_begun_anew_total") > 0,
+        "the first attempt should go to the killed leader"
+    );
+    test_cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_is_lost_after_the_first_row_ends_the_answer_with_an_error() {
-    let mut fleet = Fleet::start(&["storage", "storage", "storage", "query"], 3, 1).await;
-    fleet.node(3).write(&(0..3_000).map(|i| format!("phone,device_id=p1 v={i} {i}\n")).collect::<String>()).await;
+async fn node_loss_after_the_first_row_fails_the_result_stream() {
+    let mut test_cluster = TestCluster::start(&["storage", "storage", "storage", "query"], 3, 1).await;
+    test_cluster.node(3).write(&(0..3_000).map(|i| format!("phone,device_id=p1 v={i} {i}\n")).collect::<String>()).await;
     let pairs = "SELECT a.v, b.v AS w FROM phone a, phone b WHERE a.device_id = 'p1' AND b.device_id = 'p1'";
-    let cluster = fleet.node(3).cluster.clone();
+    let cluster = test_cluster.node(3).cluster.clone();
     let database = cluster.catalog().database("default").unwrap().id;
     let shard = cluster.shard_map().range_of(routing_hash_of_tag(database, "p1")).shard;
-    let gone = fleet.place(cluster.find_leader(shard).await.unwrap());
-    let mut answer = fleet.node(3).engine.run("default", pairs, RunOptions::default()).await.unwrap();
-    let mut rows = answer.next().await.unwrap().unwrap().num_rows();
-    fleet.kill(gone).await;
+    let victim = test_cluster.index_of(cluster.find_leader(shard).await.unwrap());
+    let mut result = test_cluster.node(3).engine.run("default", pairs, RunOptions::default()).await.unwrap();
+    let mut rows = result.next().await.unwrap().unwrap().num_rows();
+    test_cluster.kill(victim).await;
     let e = loop {
-        match answer.next().await {
+        match result.next().await {
             Some(Ok(batch)) => rows += batch.num_rows(),
             Some(Err(e)) => break e,
-            None => panic!("{rows} of 9000000 rows were taken for the whole answer"),
+            None => panic!("the result ended without an error after {rows} of 9000000 rows"),
         }
     };
-    assert_eq!(e.kind(), model::ErrorKind::TryAgain, "{e:?}");
-    assert!(answer.next().await.is_none());
-    drop(answer);
+    assert_eq!(e.kind(), model::ErrorKind::Unavailable, "{e:?}");
+    assert!(result.next().await.is_none());
+    drop(result);
     drop(cluster);
-    fleet.end().await;
+    test_cluster.shutdown().await;
 }
 
-/// They share connections with whatever else two nodes say to each other.
+/// Result streams share connections with all other traffic between two nodes.
 #[tokio::test(flavor = "multi_thread")]
-async fn answers_that_nobody_reads_hold_up_neither_writes_nor_other_answers() {
-    const STILL: usize = 10;
-    let fleet = Fleet::start(&["storage", "query"], 1, 1).await;
-    let asked = fleet.node(1);
-    asked.write(&(0..3_000).map(|i| format!("phone,device_id=p1 v={i} {i}\n")).collect::<String>()).await;
-    // 72 MB that cannot be compressed. Without quick ways each is planned by the node that is asked; with them only the first is, and
-    // the others go another way.
+async fn unread_results_block_neither_writes_nor_other_queries() {
+    const STABLE_POLLS: usize = 10;
+    let test_cluster = TestCluster::start(&["storage", "query"], 1, 1).await;
+    let coordinator = test_cluster.node(1);
+    coordinator.write(&(0..3_000).map(|i| format!("phone,device_id=p1 v={i} {i}\n")).collect::<String>()).await;
+    // The result is 72 MB of incompressible data. Without optimizations the coordinator plans every
+    // query. With them it plans only the first and forwards the rest.
     let large = "SELECT sin(a.v * 3000 + b.v) AS s FROM phone a, phone b";
     let mut unread = Vec::new();
     for _ in 0..6 {
-        for options in ways() {
-            unread.push(asked.engine.run("default", large, options).await.unwrap());
+        for options in optimization_modes() {
+            unread.push(coordinator.engine.run("default", large, options).await.unwrap());
         }
     }
-    let looks = RefCell::new(Vec::new());
-    let is_still = || async {
-        let rows = fleet.node(0).ask("SELECT sum(rows) AS rows FROM system.queries WHERE state = 'running'").await;
-        let mut looks = looks.borrow_mut();
-        looks.push(rows);
-        looks.len() > STILL && looks[looks.len() - STILL..].windows(2).all(|pair| pair[0] == pair[1])
+    let samples = RefCell::new(Vec::new());
+    let is_stalled = || async {
+        let rows = test_cluster.node(0).query("SELECT sum(rows) AS rows FROM system.queries WHERE state = 'running'").await;
+        let mut samples = samples.borrow_mut();
+        samples.push(rows);
+        samples.len() > STABLE_POLLS && samples[samples.len() - STABLE_POLLS..].windows(2).all(|pair| pair[0] == pair[1])
     };
-    fleet.until("no more rows fit into what waits for a reader", is_still).await;
-    asked.write("phone,device_id=p1 v=1 3000").await;
+    test_cluster.wait_until("the buffers of the unread results are full", is_stalled).await;
+    coordinator.write("phone,device_id=p1 v=1 3000").await;
     for _ in 0..2 {
-        for options in ways() {
-            let count = asked.csv("SELECT count(*) AS n FROM phone WHERE device_id = 'p1'", options).await;
+        for options in optimization_modes() {
+            let count = coordinator.try_query("SELECT count(*) AS n FROM phone WHERE device_id = 'p1'", options).await;
             assert_eq!(count.unwrap(), "n\n3001\n");
         }
     }
     drop(unread);
-    fleet.end().await;
+    test_cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_shard_that_is_gone_is_named_or_left_out_as_asked_and_never_missed() {
-    let mut fleet = Fleet::start(&["storage", "storage", "storage", "query"], 3, 1).await;
-    fleet.node(3).write(&phones()).await;
-    // The metadata group goes on without a node that only has shards; any will do here, of three.
-    let gone = fleet.place(fleet.node(3).cluster.find_leader(ShardId(1)).await.unwrap());
-    let shards = fleet.led_by(gone).await;
-    fleet.kill(gone).await;
+async fn unavailable_shard_is_reported_and_never_silently_omitted() {
+    let mut test_cluster = TestCluster::start(&["storage", "storage", "storage", "query"], 3, 1).await;
+    test_cluster.node(3).write(&phones()).await;
+    // The metadata group has three voters, so it survives the loss of any one node.
+    let victim = test_cluster.index_of(test_cluster.node(3).cluster.find_leader(ShardId(1)).await.unwrap());
+    let shards = test_cluster.shards_led_by(victim).await;
+    test_cluster.kill(victim).await;
     let sql = "SELECT count(*) AS n FROM phone";
-    for options in ways() {
-        let e = fleet.node(3).csv(sql, options).await.unwrap_err();
-        assert_eq!(e.kind(), model::ErrorKind::TryAgain, "{e:?}");
+    for options in optimization_modes() {
+        let e = test_cluster.node(3).try_query(sql, options).await.unwrap_err();
+        assert_eq!(e.kind(), model::ErrorKind::Unavailable, "{e:?}");
         assert!(shards.iter().any(|shard| e.to_string().contains(&shard.to_string())), "{e}: {shards:?}");
     }
-    let allow = RunOptions { partial: Partial::Allow, ..RunOptions::default() };
-    let mut answer = fleet.node(3).engine.run("default", sql, allow).await.unwrap();
-    while let Some(batch) = answer.next().await {
+    let allow = RunOptions { partial: PartialResults::Allow, ..RunOptions::default() };
+    let mut result = test_cluster.node(3).engine.run("default", sql, allow).await.unwrap();
+    while let Some(batch) = result.next().await {
         batch.unwrap();
     }
-    assert_eq!(answer.summary().missing, shards);
-    fleet.end().await;
+    assert_eq!(result.summary().missing_shards, shards);
+    test_cluster.shutdown().await;
 }
 
-/// The node that is asked has no replica, and nothing but such queries reaches it.
+/// The coordinator has no replicas and receives only queries that allow partial results.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_shard_that_was_left_out_is_there_again_once_another_leads_it() {
-    let mut fleet = Fleet::start(&["storage", "storage", "storage", "query"], 3, 3).await;
-    fleet.node(3).write(&phones()).await;
-    let allow = RunOptions { partial: Partial::Allow, ..RunOptions::default() };
-    let is_whole = async |fleet: &Fleet| {
-        fleet.node(3).csv("SELECT count(*) AS n FROM phone", allow.clone()).await.is_ok_and(|answer| answer == "n\n600\n")
+async fn omitted_shard_is_included_again_once_it_has_a_new_leader() {
+    let mut test_cluster = TestCluster::start(&["storage", "storage", "storage", "query"], 3, 3).await;
+    test_cluster.node(3).write(&phones()).await;
+    let allow = RunOptions { partial: PartialResults::Allow, ..RunOptions::default() };
+    let is_complete = async |test_cluster: &TestCluster| {
+        test_cluster.node(3).try_query("SELECT count(*) AS n FROM phone", allow.clone()).await.is_ok_and(|result| result == "n\n600\n")
     };
-    let first = fleet.place(fleet.node(3).cluster.find_leader(ShardId(0)).await.unwrap());
-    fleet.node(first).cluster.hand_over().await;
-    fleet.until("a whole answer after a change of leader", || is_whole(&fleet)).await;
-    let second = fleet.place(fleet.node(3).cluster.find_leader(ShardId(0)).await.unwrap());
-    fleet.kill(second).await;
-    fleet.until("a whole answer after a leader's end", || is_whole(&fleet)).await;
-    fleet.end().await;
+    let first = test_cluster.index_of(test_cluster.node(3).cluster.find_leader(ShardId(0)).await.unwrap());
+    test_cluster.node(first).cluster.transfer_leadership().await;
+    test_cluster.wait_until("the result is complete after a leadership transfer", || is_complete(&test_cluster)).await;
+    let second = test_cluster.index_of(test_cluster.node(3).cluster.find_leader(ShardId(0)).await.unwrap());
+    test_cluster.kill(second).await;
+    test_cluster.wait_until("the result is complete after the leader is killed", || is_complete(&test_cluster)).await;
+    test_cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_shard_whose_rows_are_damaged_is_named_or_left_out_as_asked() {
-    let (alone, fleet) = (Node::start().await, Fleet::start(&["storage", "storage", "query"], 3, 1).await);
-    let damaged = ShardId(1);
-    let leader = fleet.place(fleet.node(2).cluster.find_leader(damaged).await.unwrap());
-    for (asked, keeps) in [(&alone, &alone), (fleet.node(2), fleet.node(leader))] {
-        asked.write(&phones()).await;
-        asked.ask("FLUSH").await;
-        let files = asked.ask("SELECT path FROM system.files WHERE shard_id = 1").await;
-        files.lines().skip(1).for_each(|path| keeps.damage(path));
+async fn corrupt_shard_fails_the_query_unless_partial_is_allowed() {
+    let (standalone, test_cluster) = (TestNode::start().await, TestCluster::start(&["storage", "storage", "query"], 3, 1).await);
+    let corrupt_shard = ShardId(1);
+    let leader = test_cluster.index_of(test_cluster.node(2).cluster.find_leader(corrupt_shard).await.unwrap());
+    for (coordinator, storage_node) in [(&standalone, &standalone), (test_cluster.node(2), test_cluster.node(leader))] {
+        coordinator.write(&phones()).await;
+        coordinator.query("FLUSH").await;
+        let files = coordinator.query("SELECT path FROM system.files WHERE shard_id = 1").await;
+        files.lines().skip(1).for_each(|path| storage_node.corrupt_file(path));
         let sql = "SELECT count(*) AS n, sum(steps) > 0 AS moved FROM phone";
-        let e = asked.csv(sql, RunOptions::default()).await.unwrap_err();
-        assert!(matches!(e, Error::Damaged { shard, .. } if shard == damaged), "{e:?}");
-        let others = asked.ask("SELECT sum(rows) AS n, true AS moved FROM system.files WHERE shard_id <> 1").await;
-        let (head, body) = over_http(asked, "partial=allow&format=csv", sql).await;
-        assert_eq!((head.status, String::from_utf8(body).unwrap()), (http::StatusCode::OK, others));
-        assert_eq!(head.headers["alluvium-partial"], "1");
+        let e = coordinator.try_query(sql, RunOptions::default()).await.unwrap_err();
+        assert!(matches!(e, Error::Corruption { shard, .. } if shard == corrupt_shard), "{e:?}");
+        let others = coordinator.query("SELECT sum(rows) AS n, true AS moved FROM system.files WHERE shard_id <> 1").await;
+        let (response, body) = query_over_http(coordinator, "partial=allow&format=csv", sql).await;
+        assert_eq!((response.status, String::from_utf8(body).unwrap()), (http::StatusCode::OK, others));
+        assert_eq!(response.headers["alluvium-partial"], "1");
     }
-    fleet.end().await;
+    test_cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_replica_of_three_answers_stale_questions_and_those_that_may_be_answered_in_part() {
-    let mut fleet = Fleet::start(&["storage", "storage", "storage", "query"], 3, 3).await;
-    fleet.node(3).write(&phones()).await;
+async fn one_replica_of_three_serves_stale_and_partial_queries() {
+    let mut test_cluster = TestCluster::start(&["storage", "storage", "storage", "query"], 3, 3).await;
+    test_cluster.node(3).write(&phones()).await;
     let sql = "SELECT count(*) AS n FROM phone";
     let stale = RunOptions { consistency: Consistency::Stale, ..RunOptions::default() };
-    fleet
-        .until("the one that stays has all rows", || async { fleet.node(0).csv(sql, stale.clone()).await.is_ok_and(|n| n == "n\n600\n") })
+    test_cluster
+        .wait_until("the surviving replica has all rows", || async {
+            test_cluster.node(0).try_query(sql, stale.clone()).await.is_ok_and(|n| n == "n\n600\n")
+        })
         .await;
-    // As new as can be is what leaders have.
+    // Only leaders can satisfy a lag of zero.
     let new = RunOptions { max_lag: Some(Duration::ZERO), ..stale.clone() };
     for i in [3, 0] {
-        fleet
-            .until("leaders know that they lead", || async { fleet.node(i).csv(sql, new.clone()).await.is_ok_and(|n| n == "n\n600\n") })
+        test_cluster
+            .wait_until("the leaders have confirmed their leadership", || async {
+                test_cluster.node(i).try_query(sql, new.clone()).await.is_ok_and(|n| n == "n\n600\n")
+            })
             .await;
     }
-    fleet.kill(1).await;
-    fleet.kill(2).await;
+    test_cluster.kill(1).await;
+    test_cluster.kill(2).await;
     for i in [3, 0] {
-        assert_eq!(fleet.node(i).csv(sql, stale.clone()).await.unwrap(), "n\n600\n", "node {i}");
+        assert_eq!(test_cluster.node(i).try_query(sql, stale.clone()).await.unwrap(), "n\n600\n", "node {i}");
         let too_old = || async {
-            let e = fleet.node(i).csv(sql, RunOptions { max_lag: Some(Duration::from_millis(1)), ..stale.clone() }).await.err()?;
-            (e.kind() == model::ErrorKind::TryAgain && e.to_string().contains("older than max_lag=0.001s allows")).then_some(())
+            let e =
+                test_cluster.node(i).try_query(sql, RunOptions { max_lag: Some(Duration::from_millis(1)), ..stale.clone() }).await.err()?;
+            (e.kind() == model::ErrorKind::Unavailable && e.to_string().contains("older than max_lag=0.001s allows")).then_some(())
         };
-        fleet.until("what is left is known to be old", || async { too_old().await.is_some() }).await;
-        // Nobody can say that these rows are the newest.
-        let allow = RunOptions { partial: Partial::Allow, ..RunOptions::default() };
-        let mut answer = fleet.node(i).engine.run("default", sql, allow).await.unwrap_or_else(|e| panic!("node {i}: {e:?}"));
-        while let Some(batch) = answer.next().await {
+        test_cluster.wait_until("the surviving replica reports that it is stale", || async { too_old().await.is_some() }).await;
+        // Without a quorum, no replica can confirm that its rows are current.
+        let allow = RunOptions { partial: PartialResults::Allow, ..RunOptions::default() };
+        let mut result = test_cluster.node(i).engine.run("default", sql, allow).await.unwrap_or_else(|e| panic!("node {i}: {e:?}"));
+        while let Some(batch) = result.next().await {
             batch.unwrap();
         }
-        assert_eq!(answer.summary().missing.len(), 3, "node {i}");
+        assert_eq!(result.summary().missing_shards.len(), 3, "node {i}");
     }
-    fleet.end().await;
+    test_cluster.shutdown().await;
 }
 
-/// The head and the bytes of an answer over HTTP.
-async fn over_http(node: &Node, options: &str, sql: &str) -> (http::response::Parts, Vec<u8>) {
+/// Runs a query over HTTP and returns the response headers and body.
+async fn query_over_http(node: &TestNode, options: &str, sql: &str) -> (http::response::Parts, Vec<u8>) {
     let router = query::http::router(node.engine.clone());
     let request = http::Request::post(format!("/sql?{options}")).body(axum::body::Body::from(sql.to_owned())).unwrap();
-    let (head, body) = router.oneshot(request).await.unwrap().into_parts();
-    (head, axum::body::to_bytes(body, usize::MAX).await.unwrap().to_vec())
+    let (response, body) = router.oneshot(request).await.unwrap().into_parts();
+    (response, axum::body::to_bytes(body, usize::MAX).await.unwrap().to_vec())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn too_many_queries_are_too_many_wherever_they_are_under_way() {
-    let fleet = Fleet::with(&["storage", "query"], 1, 1, |options| options.max_concurrent = 1).await;
-    fleet.node(1).write(&phones()).await;
-    let unread = fleet.node(0).engine.run("default", "SELECT a.time FROM phone a, phone b", RunOptions::default()).await.unwrap();
-    // The first is planned where it is asked, the second passed on as it is.
+async fn concurrency_limit_applies_on_remote_nodes() {
+    let test_cluster = TestCluster::start_with(&["storage", "query"], 1, 1, |options| options.max_concurrent = 1).await;
+    test_cluster.node(1).write(&phones()).await;
+    let unread = test_cluster.node(0).engine.run("default", "SELECT a.time FROM phone a, phone b", RunOptions::default()).await.unwrap();
+    // The first query is planned by the coordinator; the second is forwarded as text.
     for _ in 0..2 {
-        let (head, _) = over_http(fleet.node(1), "format=csv", "SELECT count(*) AS n FROM phone WHERE device_id = 'p1'").await;
-        assert_eq!(head.status, http::StatusCode::TOO_MANY_REQUESTS);
+        let (response, _) =
+            query_over_http(test_cluster.node(1), "format=csv", "SELECT count(*) AS n FROM phone WHERE device_id = 'p1'").await;
+        assert_eq!(response.status, http::StatusCode::TOO_MANY_REQUESTS);
     }
     drop(unread);
-    fleet.end().await;
+    test_cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_left_of_an_answer_may_be_on_one_other_node_and_says_what_it_lacks_whatever_its_size() {
-    let mut fleet = Fleet::start(&["storage", "storage", "storage", "query"], 3, 1).await;
-    fleet.node(3).write(&phones()).await;
-    let cluster = fleet.node(3).cluster.clone();
+async fn partial_result_from_one_peer_reports_missing_shards_at_any_size() {
+    let mut test_cluster = TestCluster::start(&["storage", "storage", "storage", "query"], 3, 1).await;
+    test_cluster.node(3).write(&phones()).await;
+    let cluster = test_cluster.node(3).cluster.clone();
     let database = cluster.catalog().database("default").unwrap().id;
     let device_of = |shard: ShardId| {
         let device = (0..20).map(|d| format!("p{d}"));
         device.into_iter().find(|d| cluster.shard_map().range_of(routing_hash_of_tag(database, d)).shard == shard).unwrap()
     };
     let (dead, alive) = (ShardId(1), ShardId(2));
-    let [gone, stays] = [cluster.find_leader(dead).await.unwrap(), cluster.find_leader(alive).await.unwrap()];
-    assert_ne!(gone, stays, "each node has a shard");
-    fleet.kill(fleet.place(gone)).await;
-    let of_both = format!("FROM phone WHERE device_id IN ('{}', '{}')", device_of(dead), device_of(alive));
-    let (head, body) = over_http(fleet.node(3), "partial=allow&format=csv", &format!("SELECT count(*) AS n {of_both}")).await;
-    assert_eq!((head.status, String::from_utf8(body).unwrap()), (http::StatusCode::OK, "n\n30\n".to_owned()));
-    assert_eq!(head.headers["alluvium-partial"], "1");
-    let large = format!("SELECT repeat('x', 10000) AS x, time {of_both}");
-    let (head, body) = over_http(fleet.node(3), "partial=allow&format=csv", &large).await;
-    assert_eq!((head.status, &head.headers["alluvium-partial"]), (http::StatusCode::OK, &http::HeaderValue::from_static("1")));
-    assert!(body.len() > 300_000 && head.headers.contains_key("trailer"), "{}", body.len());
-    // Whoever has the few rows it wants does not read to the end.
-    for sql in [&large, &format!("SELECT count(*) {of_both}"), &format!("SELECT time {of_both} LIMIT 3")] {
-        let (head, _) = over_http(fleet.node(3), "consistency=stale&partial=allow", sql).await;
-        let lag = head.headers["alluvium-lag"].to_str().unwrap();
+    let [victim, survivor] = [cluster.find_leader(dead).await.unwrap(), cluster.find_leader(alive).await.unwrap()];
+    assert_ne!(victim, survivor, "each node should lead one shard");
+    test_cluster.kill(test_cluster.index_of(victim)).await;
+    let from_clause = format!("FROM phone WHERE device_id IN ('{}', '{}')", device_of(dead), device_of(alive));
+    let (response, body) =
+        query_over_http(test_cluster.node(3), "partial=allow&format=csv", &format!("SELECT count(*) AS n {from_clause}")).await;
+    assert_eq!((response.status, String::from_utf8(body).unwrap()), (http::StatusCode::OK, "n\n30\n".to_owned()));
+    assert_eq!(response.headers["alluvium-partial"], "1");
+    let large = format!("SELECT repeat('x', 10000) AS x, time {from_clause}");
+    let (response, body) = query_over_http(test_cluster.node(3), "partial=allow&format=csv", &large).await;
+    assert_eq!((response.status, &response.headers["alluvium-partial"]), (http::StatusCode::OK, &http::HeaderValue::from_static("1")));
+    assert!(body.len() > 300_000 && response.headers.contains_key("trailer"), "{}", body.len());
+    // A query with `LIMIT` stops reading before the end of the stream.
+    for sql in [&large, &format!("SELECT count(*) {from_clause}"), &format!("SELECT time {from_clause} LIMIT 3")] {
+        let (response, _) = query_over_http(test_cluster.node(3), "consistency=stale&partial=allow", sql).await;
+        let lag = response.headers["alluvium-lag"].to_str().unwrap();
         assert!(lag.parse::<f64>().is_ok(), "{sql}: {lag}");
     }
     drop(cluster);
-    fleet.end().await;
+    test_cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn shards_whose_leader_has_lost_its_majority_are_left_out_as_asked() {
-    let mut fleet = Fleet::start(&["storage", "storage", "storage", "query"], 3, 3).await;
-    fleet.node(3).write(&phones()).await;
-    let led = fleet.node(3).cluster.find_leader(ShardId(0)).await.unwrap();
-    let stays = fleet.place(led);
-    for i in (0..3).filter(|i| *i != stays) {
-        fleet.kill(i).await;
+async fn shards_without_a_quorum_are_omitted_if_partial_is_allowed() {
+    let mut test_cluster = TestCluster::start(&["storage", "storage", "storage", "query"], 3, 3).await;
+    test_cluster.node(3).write(&phones()).await;
+    let leader = test_cluster.node(3).cluster.find_leader(ShardId(0)).await.unwrap();
+    let survivor = test_cluster.index_of(leader);
+    for i in (0..3).filter(|i| *i != survivor) {
+        test_cluster.kill(i).await;
     }
-    let allow = RunOptions { partial: Partial::Allow, ..RunOptions::default() };
-    let mut answer = fleet.node(3).engine.run("default", "SELECT count(*) AS n FROM phone", allow).await.unwrap();
-    while let Some(batch) = answer.next().await {
+    let allow = RunOptions { partial: PartialResults::Allow, ..RunOptions::default() };
+    let mut result = test_cluster.node(3).engine.run("default", "SELECT count(*) AS n FROM phone", allow).await.unwrap();
+    while let Some(batch) = result.next().await {
         assert_eq!(format!("{:?}", batch.unwrap().column(0)).matches('0').count(), 1);
     }
-    assert_eq!(answer.summary().missing, fleet.node(3).cluster.shards());
-    fleet.end().await;
+    assert_eq!(result.summary().missing_shards, test_cluster.node(3).cluster.shards());
+    test_cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_query_that_nobody_wants_ends_on_all_nodes() {
-    let fleet = Arc::new(Fleet::with(&["storage", "storage", "query"], 4, 1, |o| o.threads = 1).await);
-    fill(fleet.node(2)).await;
+async fn cancelled_query_stops_on_all_nodes() {
+    let test_cluster = Arc::new(TestCluster::start_with(&["storage", "storage", "query"], 4, 1, |o| o.threads = 1).await);
+    populate(test_cluster.node(2)).await;
     let busy = "SELECT count(*) FROM phone a JOIN phone b ON a.steps + b.steps < 0 JOIN phone c ON b.steps + c.steps + a.steps < 0 \
                 JOIN phone d ON sin(a.celsius + b.celsius) > c.celsius + d.celsius + 1e9";
     let endless = "SELECT count(*) FROM (SELECT a.celsius AS x FROM phone a, phone b, phone c) WHERE sin(x) > 2";
     for sql in [busy, endless] {
         let started = Instant::now();
         let options = RunOptions { timeout: Some(Duration::from_millis(700)), ..RunOptions::default() };
-        let ended = fleet.node(2).csv(sql, options).await;
-        if ended.is_ok() {
+        let outcome = test_cluster.node(2).try_query(sql, options).await;
+        if outcome.is_ok() {
             continue;
         }
-        assert!(matches!(ended, Err(Error::Deadline { .. } | Error::Ended { .. })), "{ended:?}");
+        assert!(matches!(outcome, Err(Error::DeadlineExceeded { .. } | Error::RemoteCancelled { .. })), "{outcome:?}");
         assert!(started.elapsed() < Duration::from_secs(20), "{:?}", started.elapsed());
-        have_their_thread_back(&fleet).await;
+        assert_query_threads_are_free(&test_cluster).await;
     }
-    let asking = tokio::spawn({
-        let fleet = fleet.clone();
-        async move { fleet.node(2).csv(endless, RunOptions::default()).await }
+    let query_task = tokio::spawn({
+        let test_cluster = test_cluster.clone();
+        async move { test_cluster.node(2).try_query(endless, RunOptions::default()).await }
     });
     let running = "SELECT query_id FROM system.queries WHERE state = 'running' AND sql LIKE '%sin(x)%' AND sql NOT LIKE '%system%'";
     let started = Instant::now();
     let id = loop {
-        match fleet.node(0).ask(running).await.trim_start_matches("query_id\n").trim() {
+        match test_cluster.node(0).query(running).await.trim_start_matches("query_id\n").trim() {
             "" => assert!(started.elapsed() < Duration::from_secs(20)),
             id => break id.to_owned(),
         }
     };
-    fleet.node(0).ask(&format!("KILL QUERY {id}")).await;
-    assert!(matches!(asking.await.unwrap(), Err(Error::Killed { .. })));
-    have_their_thread_back(&fleet).await;
-    Arc::into_inner(fleet).unwrap().end().await;
+    test_cluster.node(0).query(&format!("KILL QUERY {id}")).await;
+    assert!(matches!(query_task.await.unwrap(), Err(Error::Killed { .. })));
+    assert_query_threads_are_free(&test_cluster).await;
+    Arc::into_inner(test_cluster).unwrap().shutdown().await;
 }
 
-/// All of its batches together would take minutes.
+/// Processing all batches would take minutes.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_query_whose_every_batch_takes_long_ends_with_the_one_in_hand() {
-    let fleet = Fleet::with(&["storage", "storage", "query"], 2, 1, |o| o.threads = 1).await;
-    fill(fleet.node(2)).await;
+async fn query_with_slow_batches_stops_after_the_current_batch() {
+    let test_cluster = TestCluster::start_with(&["storage", "storage", "query"], 2, 1, |o| o.threads = 1).await;
+    populate(test_cluster.node(2)).await;
     let lines: Vec<String> = (0..6_000).map(|i| format!("car,device_id={} km={i}i {i}", i % 10)).collect();
-    fleet.node(2).write(&lines.join("\n")).await;
-    // Beside such a constant a batch has a few rows.
+    test_cluster.node(2).write(&lines.join("\n")).await;
+    // Such a large constant limits each batch to a few rows.
     let slow = format!("SELECT max(levenshtein(device_id, '{}')) AS most FROM car", "x".repeat(900_000));
     let options = RunOptions { timeout: Some(Duration::from_secs(2)), ..RunOptions::default() };
-    let ended = fleet.node(2).csv(&slow, options).await;
-    assert!(matches!(ended, Err(Error::Deadline { .. } | Error::Ended { .. })), "{ended:?}");
-    have_their_thread_back(&fleet).await;
-    fleet.end().await;
+    let outcome = test_cluster.node(2).try_query(&slow, options).await;
+    assert!(matches!(outcome, Err(Error::DeadlineExceeded { .. } | Error::RemoteCancelled { .. })), "{outcome:?}");
+    assert_query_threads_are_free(&test_cluster).await;
+    test_cluster.shutdown().await;
 }
 
-/// Every node of a fleet that has one thread for queries answers: none works on.
-async fn have_their_thread_back(fleet: &Fleet) {
-    for node in fleet.living() {
-        let asked = Instant::now();
-        assert_eq!(node.ask("SELECT count(*) AS n FROM watch").await, "n\n160\n");
-        assert!(asked.elapsed() < Duration::from_secs(20), "{:?}", asked.elapsed());
+/// Asserts that every node responds to a query, which shows that its single query thread is free.
+async fn assert_query_threads_are_free(test_cluster: &TestCluster) {
+    for node in test_cluster.running_nodes() {
+        let started = Instant::now();
+        assert_eq!(node.query("SELECT count(*) AS n FROM watch").await, "n\n160\n");
+        assert!(started.elapsed() < Duration::from_secs(20), "{:?}", started.elapsed());
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_whose_threads_are_busy_tells_its_queries_and_ends_them() {
-    let fleet = Arc::new(Fleet::with(&["storage", "query"], 1, 1, |options| options.threads = 1).await);
-    let (busy, held) = std::sync::mpsc::sync_channel(0);
-    *fleet.node(1).held.lock() = Some(held);
-    let asking = tokio::spawn({
-        let fleet = fleet.clone();
-        async move { fleet.node(1).csv("SELECT * FROM system.refused_lines", RunOptions::default()).await }
+async fn busy_node_still_lists_and_kills_its_queries() {
+    let test_cluster = Arc::new(TestCluster::start_with(&["storage", "query"], 1, 1, |options| options.threads = 1).await);
+    let (sender, receiver) = std::sync::mpsc::sync_channel(0);
+    *test_cluster.node(1).blocker.lock() = Some(receiver);
+    let query_task = tokio::spawn({
+        let test_cluster = test_cluster.clone();
+        async move { test_cluster.node(1).try_query("SELECT * FROM system.refused_lines", RunOptions::default()).await }
     });
-    fleet.until("the one thread is busy", || async { fleet.node(1).held.lock().is_none() }).await;
-    let seen = "SELECT query_id FROM system.queries WHERE sql = 'SELECT * FROM system.refused_lines'";
+    test_cluster.wait_until("the only query thread is blocked", || async { test_cluster.node(1).blocker.lock().is_none() }).await;
+    let lookup_sql = "SELECT query_id FROM system.queries WHERE sql = 'SELECT * FROM system.refused_lines'";
     let started = Instant::now();
     let id = loop {
-        match fleet.node(0).ask(seen).await.trim_start_matches("query_id\n").trim() {
+        match test_cluster.node(0).query(lookup_sql).await.trim_start_matches("query_id\n").trim() {
             "" => assert!(started.elapsed() < Duration::from_secs(20)),
             id => break id.to_owned(),
         }
     };
-    assert_eq!(fleet.node(0).ask(&format!("KILL QUERY {id}")).await, format!("result\nkilled query {id}\n"));
-    assert!(matches!(asking.await.unwrap(), Err(Error::Killed { .. })));
-    drop(busy);
+    assert_eq!(test_cluster.node(0).query(&format!("KILL QUERY {id}")).await, format!("result\nkilled query {id}\n"));
+    assert!(matches!(query_task.await.unwrap(), Err(Error::Killed { .. })));
+    drop(sender);
     let state = "SELECT state FROM system.queries WHERE sql = 'SELECT * FROM system.refused_lines'";
-    fleet.until("it has ended", || async { fleet.node(0).ask(state).await == "state\nkilled\n" }).await;
-    Arc::into_inner(fleet).unwrap().end().await;
+    test_cluster.wait_until("the query has ended", || async { test_cluster.node(0).query(state).await == "state\nkilled\n" }).await;
+    Arc::into_inner(test_cluster).unwrap().shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_query_that_may_run_on_a_lost_node_is_not_said_to_have_ended() {
-    let mut fleet = Fleet::start(&["storage", "query", "query"], 1, 1).await;
+async fn query_on_an_unreachable_node_is_not_reported_as_finished() {
+    let mut test_cluster = TestCluster::start(&["storage", "query", "query"], 1, 1).await;
     let mut kills = Vec::new();
-    for node in fleet.living() {
-        let had = node.engine.run("default", "SELECT 1", RunOptions::default()).await.unwrap().id();
-        // None of its queries has come so far.
-        kills.push(format!("KILL QUERY {}", had + 4711));
+    for node in test_cluster.running_nodes() {
+        let last_id = node.engine.run("default", "SELECT 1", RunOptions::default()).await.unwrap().id();
+        // No query on that node has reached this id.
+        kills.push(format!("KILL QUERY {}", last_id + 4711));
     }
-    fleet.kill(2).await;
+    test_cluster.kill(2).await;
     for kill in &kills[..2] {
-        // A slow machine's other node may be late too.
-        let has_ended = || async { over_http(fleet.node(1), "format=json", kill).await.0.status == http::StatusCode::NOT_FOUND };
-        fleet.until("the one node that may run it says that it does not", has_ended).await;
+        // On a slow machine the other node may time out too.
+        let has_ended =
+            || async { query_over_http(test_cluster.node(1), "format=json", kill).await.0.status == http::StatusCode::NOT_FOUND };
+        test_cluster.wait_until("the owning node reports that the query does not exist", has_ended).await;
     }
-    let (head, body) = over_http(fleet.node(1), "format=json", &kills[2]).await;
-    let said = String::from_utf8(body).unwrap();
-    assert_eq!(head.status, http::StatusCode::SERVICE_UNAVAILABLE, "{said}");
-    assert!(said.contains("node n3, which does not answer"), "{said}");
-    assert!(fleet.node(1).ask("SHOW QUERIES").await.contains(&kills[2]), "those of the others are shown");
-    fleet.end().await;
+    let (response, body) = query_over_http(test_cluster.node(1), "format=json", &kills[2]).await;
+    let message = String::from_utf8(body).unwrap();
+    assert_eq!(response.status, http::StatusCode::SERVICE_UNAVAILABLE, "{message}");
+    assert!(message.contains("node n3, which does not answer"), "{message}");
+    assert!(test_cluster.node(1).query("SHOW QUERIES").await.contains(&kills[2]), "queries of the reachable nodes should be listed");
+    test_cluster.shutdown().await;
 }
 
-/// Asked as a query's node asks, because nothing else can lose a connection just between two scans.
+/// Sends the coordinator's requests directly, because there is no other way to drop a connection
+/// exactly between two scans.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_has_lost_a_querys_read_points_takes_no_new_ones() {
-    let fleet = Fleet::start(&["storage", "query"], 1, 1).await;
-    let storage = fleet.node(0).cluster.node_id();
-    let visit = async |visited: bool| {
+async fn lost_remote_context_is_not_recreated() {
+    let test_cluster = TestCluster::start(&["storage", "query"], 1, 1).await;
+    let storage = test_cluster.node(0).cluster.node_id();
+    let open_context = async |is_reopen: bool| {
         let mut request = http::Request::post("/query/v1/visit").header("alluvium-query", "run-1");
-        let head = [
+        let headers = [
             ("database", "default"),
             ("shortcuts", "on"),
             ("consistency", "linearizable"),
@@ -463,28 +480,32 @@ async fn a_node_that_has_lost_a_querys_read_points_takes_no_new_ones() {
             ("catalog", "0"),
             ("now", "0"),
         ];
-        for (name, value) in head.into_iter().chain(visited.then_some(("visited", &*storage.0.to_string()))) {
+        for (name, value) in headers.into_iter().chain(is_reopen.then_some(("visited", &*storage.0.to_string()))) {
             request = request.header(format!("alluvium-query-{name}"), value);
         }
-        let request = request.body(cluster::peer::whole("")).unwrap();
-        fleet.node(1).cluster.peers().unwrap().send(storage, cluster::peer::Lane::Plans, request).await.unwrap()
+        let request = request.body(cluster::peer::full_body("")).unwrap();
+        test_cluster.node(1).cluster.peers().unwrap().send(storage, cluster::peer::ConnectionClass::Plans, request).await.unwrap()
     };
-    let kept = visit(false).await;
-    assert!(kept.status().is_success() && visit(true).await.status().is_success());
-    drop(kept);
-    fleet.until("the run is known to be lost", || async { visit(true).await.status() == http::StatusCode::SERVICE_UNAVAILABLE }).await;
-    fleet.end().await;
+    let context = open_context(false).await;
+    assert!(context.status().is_success() && open_context(true).await.status().is_success());
+    drop(context);
+    test_cluster
+        .wait_until("the remote context is reported as lost", || async {
+            open_context(true).await.status() == http::StatusCode::SERVICE_UNAVAILABLE
+        })
+        .await;
+    test_cluster.shutdown().await;
 }
 
-/// The others may have made it, and acknowledged points in it.
+/// The other nodes may have created the object and acknowledged writes to it.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_is_cut_off_does_not_say_that_a_name_is_not_there() {
-    let mut fleet = Fleet::start(&["storage", "query"], 1, 1).await;
-    fleet.node(1).write(&phones()).await;
-    fleet.kill(0).await;
+async fn partitioned_node_does_not_report_names_as_missing() {
+    let mut test_cluster = TestCluster::start(&["storage", "query"], 1, 1).await;
+    test_cluster.node(1).write(&phones()).await;
+    test_cluster.kill(0).await;
     let kind = async |database: &str, sql: &str, consistency| {
         let options = RunOptions { consistency, ..RunOptions::default() };
-        fleet.node(1).engine.run(database, sql, options).await.err().expect(sql).kind()
+        test_cluster.node(1).engine.run(database, sql, options).await.err().expect(sql).kind()
     };
     let unknown = [
         ("default", "SELECT * FROM watch"),
@@ -494,24 +515,25 @@ async fn a_node_that_is_cut_off_does_not_say_that_a_name_is_not_there() {
         ("home", "SELECT * FROM phone"),
     ];
     let kinds = |consistency| futures::future::join_all(unknown.map(|(database, sql)| kind(database, sql, consistency)));
-    let (strong, stale, wrong) = tokio::join!(
+    let (strong, stale, syntax_error) = tokio::join!(
         kinds(Consistency::Linearizable),
         kinds(Consistency::Stale),
         kind("default", "SELECT FROM", Consistency::Linearizable)
     );
-    assert_eq!(strong, [model::ErrorKind::TryAgain; 5]);
-    assert_eq!(stale, [model::ErrorKind::YourRequest; 5]);
-    assert_eq!(wrong, model::ErrorKind::YourRequest);
-    fleet.end().await;
+    assert_eq!(strong, [model::ErrorKind::Unavailable; 5]);
+    assert_eq!(stale, [model::ErrorKind::InvalidRequest; 5]);
+    assert_eq!(syntax_error, model::ErrorKind::InvalidRequest);
+    test_cluster.shutdown().await;
 }
 
-/// A node that starts refuses the plan, and is there a moment later to be asked for its rows.
+/// A starting node rejects the plan, but is ready a moment later when its rows are requested.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_plan_that_a_node_has_not_taken_is_not_waited_for() {
-    let fleet = Fleet::start(&["storage", "storage", "query"], 2, 1).await;
-    fill(fleet.node(2)).await;
-    fleet.forget("/worker.WorkerService/CoordinatorChannel");
-    let e = fleet.node(2).csv("SELECT count(*) FROM phone JOIN watch USING (device_id)", RunOptions::default()).await.unwrap_err();
+async fn plan_rejected_by_a_peer_fails_without_waiting() {
+    let test_cluster = TestCluster::start(&["storage", "storage", "query"], 2, 1).await;
+    populate(test_cluster.node(2)).await;
+    test_cluster.disable_path("/worker.WorkerService/CoordinatorChannel");
+    let e =
+        test_cluster.node(2).try_query("SELECT count(*) FROM phone JOIN watch USING (device_id)", RunOptions::default()).await.unwrap_err();
     assert!(e.to_string().contains("could not read shard") && e.to_string().contains("it answered 404"), "{e}");
-    fleet.end().await;
+    test_cluster.shutdown().await;
 }

@@ -1,5 +1,8 @@
-//! Several nodes must answer as one does: every shape of plan, whoever is asked, with quick ways and without; and when a
-//! schema is new. `lost.rs`: when nodes are lost or nobody wants the answer any more. `gather.rs`: plans that cost each node one request.
+//! A cluster must return the same results as a single node: for every plan shape, on every
+//! coordinator, with and without optimizations, and after schema changes.
+//!
+//! `failures` covers node loss and cancellation. `gather` covers plans that need one request per
+//! node.
 
 mod gather;
 mod lost;
@@ -13,16 +16,16 @@ use model::point::routing_hash_of_tag;
 use model::schema::NewColumn;
 use model::{ColumnType, ShardId};
 use prometheus_client::registry::Registry;
-use query::{Consistency, Error, Partial, RunOptions, Shortcuts};
+use query::{Consistency, Error, Optimizations, PartialResults, RunOptions};
 use tower::ServiceExt;
 
-use crate::fleet::Fleet;
-use crate::node::{Node, stale};
+use crate::fleet::TestCluster;
+use crate::node::{TestNode, with_stale_values};
 
 const HOUR: i64 = 3_600_000_000_000;
 
-/// Every shape of plan that is cut in another way.
-const QUESTIONS: [&str; 59] = [
+/// Queries that cover each way in which a plan is split into stages.
+const QUERIES: [&str; 59] = [
     "SELECT count(*), sum(steps), min(time), max(celsius) FROM phone",
     "SELECT device_id, count(*) AS n, avg(celsius) AS c FROM phone GROUP BY device_id ORDER BY device_id",
     "SELECT os, time_bucket('6h', time) AS t, count(*) AS n, sum(steps) AS s FROM phone GROUP BY os, t ORDER BY os, t",
@@ -65,7 +68,7 @@ const QUESTIONS: [&str; 59] = [
     "SELECT time_bucket('6h', time, (SELECT min(time) FROM phone)) AS t, count(*) AS n FROM phone GROUP BY t ORDER BY t",
     "SELECT device_id, time FROM phone ORDER BY abs(steps - (SELECT max(steps) FROM phone)), device_id, time LIMIT 9",
     "SELECT count(*) AS n FROM phone WHERE celsius > (SELECT avg(celsius) FROM phone WHERE steps > (SELECT avg(pulse) - 70 FROM watch))",
-    "SELECT count(*) AS n FROM phone WHERE steps > (SELECT pulse FROM watch WHERE device_id = 'nobody')",
+    "SELECT count(*) AS n FROM phone WHERE steps > (SELECT pulse FROM watch WHERE device_id = 'absent')",
     "SELECT time, device_id FROM phone WHERE CAST(time AS DATE) = DATE '1970-01-02' ORDER BY time, device_id LIMIT 9",
     "SELECT p.device_id, p.time, w.device_id AS w FROM phone p LEFT JOIN watch w ON p.time = w.time AND w.device_id = 'p2' ORDER BY w.device_id, p.device_id, p.time LIMIT 30",
     "SELECT p.device_id, p.time, p.steps FROM watch w RIGHT JOIN phone p ON w.device_id = p.device_id AND w.time = p.time WHERE w.time IS NULL AND p.steps > 5 ORDER BY p.device_id, p.time LIMIT 30",
@@ -84,12 +87,12 @@ const QUESTIONS: [&str; 59] = [
     "SELECT w.device_id, n.time FROM latest(watch) w, LATERAL (SELECT time FROM phone p WHERE p.device_id = w.device_id ORDER BY time DESC LIMIT 3) n ORDER BY 1, 2",
 ];
 
-const OF_ONE_DEVICE: [&str; 4] = [
+const SINGLE_DEVICE_QUERIES: [&str; 4] = [
     "SELECT time, device_id, os, celsius, steps FROM phone WHERE device_id = 'p7' ORDER BY time",
     "SELECT time, celsius FROM phone WHERE device_id = 'p7' ORDER BY time DESC LIMIT 1",
     "SELECT count(*) AS n, avg(steps) AS s FROM phone WHERE device_id = 'p11' AND time > '1970-01-01T03:00:00Z'",
-    // Columns and no rows.
-    "SELECT time, celsius FROM phone WHERE device_id = 'nobody' ORDER BY time",
+    // The result has a schema but no rows.
+    "SELECT time, celsius FROM phone WHERE device_id = 'absent' ORDER BY time",
 ];
 
 fn phones() -> String {
@@ -105,16 +108,16 @@ fn watches() -> String {
     (0..160).map(|i| format!("watch,device_id=p{} pulse={}i {}", 2 * (i % 16), 60 + i % 30, i / 16 * HOUR)).collect::<Vec<_>>().join("\n")
 }
 
-/// Rows in files and in memory, some written twice.
-async fn fill(node: &Node) {
-    node.write(&stale(&phones())).await;
-    node.ask("FLUSH").await;
+/// Writes test data so that rows are both in files and in memtables, some of them overwritten.
+async fn populate(node: &TestNode) {
+    node.write(&with_stale_values(&phones())).await;
+    node.query("FLUSH").await;
     node.write(&phones()).await;
     node.write(&watches()).await;
 }
 
-/// One of a node's metrics.
-fn figure(node: &Node, name: &str) -> u64 {
+/// Returns the value of one of a node's metrics.
+fn metric_value(node: &TestNode, name: &str) -> u64 {
     let mut registry = Registry::default();
     node.engine.metrics().register(&mut registry);
     let mut text = String::new();
@@ -123,153 +126,159 @@ fn figure(node: &Node, name: &str) -> u64 {
     line.rsplit(' ').next().unwrap().parse().unwrap()
 }
 
-fn ways() -> [RunOptions; 2] {
-    [Shortcuts::On, Shortcuts::Off].map(|shortcuts| RunOptions { shortcuts, ..RunOptions::default() })
+fn optimization_modes() -> [RunOptions; 2] {
+    [Optimizations::On, Optimizations::Off].map(|optimizations| RunOptions { optimizations, ..RunOptions::default() })
 }
 
-async fn plan(node: &Node, sql: &str) -> String {
-    node.ask(&format!("EXPLAIN {sql}")).await.replace("\"\"", "\"")
+async fn explain(node: &TestNode, sql: &str) -> String {
+    node.query(&format!("EXPLAIN {sql}")).await.replace("\"\"", "\"")
 }
 
-/// These nodes of a fleet answer as one node alone does, with quick ways and without.
-async fn answer_as_one_does(alone: &Node, fleet: &Fleet, nodes: impl IntoIterator<Item = usize>, sql: &str) {
-    let expected = alone.ask(sql).await;
+/// Asserts that the given cluster nodes return the same result as the standalone node, with and
+/// without optimizations.
+async fn assert_matches_standalone(standalone: &TestNode, test_cluster: &TestCluster, nodes: impl IntoIterator<Item = usize>, sql: &str) {
+    let expected = standalone.query(sql).await;
     for i in nodes {
-        for options in ways() {
-            let way = options.shortcuts;
-            let answer = fleet.node(i).csv(sql, options).await.unwrap_or_else(|e| panic!("node {i}, {way:?}, {sql}: {e:?}"));
-            assert_eq!(answer, expected, "node {i}, {way:?}: {sql}");
+        for options in optimization_modes() {
+            let mode = options.optimizations;
+            let result = test_cluster.node(i).try_query(sql, options).await.unwrap_or_else(|e| panic!("node {i}, {mode:?}, {sql}: {e:?}"));
+            assert_eq!(result, expected, "node {i}, {mode:?}: {sql}");
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_node_answers_as_a_single_one_does() {
-    let alone = Node::start().await;
-    fill(&alone).await;
-    let fleet = Fleet::start(&["ingest,storage,query", "ingest,storage,query", "storage", "query"], 6, 1).await;
-    fill(fleet.node(3)).await;
-    for sql in QUESTIONS.iter().chain(&OF_ONE_DEVICE) {
-        answer_as_one_does(&alone, &fleet, [0, 3], sql).await;
+async fn every_coordinator_matches_a_standalone_node() {
+    let standalone = TestNode::start().await;
+    populate(&standalone).await;
+    let test_cluster = TestCluster::start(&["ingest,storage,query", "ingest,storage,query", "storage", "query"], 6, 1).await;
+    populate(test_cluster.node(3)).await;
+    for sql in QUERIES.iter().chain(&SINGLE_DEVICE_QUERIES) {
+        assert_matches_standalone(&standalone, &test_cluster, [0, 3], sql).await;
     }
     let chain = format!("SELECT os, sum(steps{}) AS s FROM phone GROUP BY os ORDER BY os", " + steps".repeat(300));
-    answer_as_one_does(&alone, &fleet, [0, 3], &chain).await;
-    fleet.end().await;
-    alone.cluster.shutdown().await;
+    assert_matches_standalone(&standalone, &test_cluster, [0, 3], &chain).await;
+    test_cluster.shutdown().await;
+    standalone.cluster.shutdown().await;
 }
 
-/// With more than a few, groups are shuffled between the nodes and not gathered by one.
+/// With more than a few nodes, groups are shuffled between nodes instead of gathered on one.
 #[tokio::test(flavor = "multi_thread")]
-async fn many_nodes_answer_as_a_single_one_does() {
-    let alone = Node::start().await;
-    fill(&alone).await;
-    let fleet = Fleet::start(&["storage", "storage", "storage", "storage", "query"], 4, 1).await;
-    fill(fleet.node(4)).await;
-    for sql in QUESTIONS.iter().chain(&["SELECT * FROM system.devices ORDER BY 1, 2"]) {
-        answer_as_one_does(&alone, &fleet, [4], sql).await;
+async fn shuffled_plans_match_a_standalone_node() {
+    let standalone = TestNode::start().await;
+    populate(&standalone).await;
+    let test_cluster = TestCluster::start(&["storage", "storage", "storage", "storage", "query"], 4, 1).await;
+    populate(test_cluster.node(4)).await;
+    for sql in QUERIES.iter().chain(&["SELECT * FROM system.devices ORDER BY 1, 2"]) {
+        assert_matches_standalone(&standalone, &test_cluster, [4], sql).await;
     }
-    fleet.end().await;
-    alone.cluster.shutdown().await;
+    test_cluster.shutdown().await;
+    standalone.cluster.shutdown().await;
 }
 
-/// Left to itself the engine gives each side of a UNION some of the tasks only, and a stage with a step that runs once a single one.
+/// By default the distributed planner gives each side of a `UNION` only some of the tasks, and
+/// gives a single task to a stage with an operator that runs once.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_scan_reads_all_its_shards_however_many_tasks_its_stage_gets() {
-    let fleet = Fleet::start(&["storage", "storage", "storage", "query"], 3, 1).await;
-    let asked = fleet.node(3);
-    fill(asked).await;
+async fn scan_reads_all_shards_regardless_of_task_count() {
+    let test_cluster = TestCluster::start(&["storage", "storage", "storage", "query"], 3, 1).await;
+    let coordinator = test_cluster.node(3);
+    populate(coordinator).await;
     let union = "SELECT count(*) AS n FROM (SELECT steps FROM phone WHERE steps >= 0 UNION ALL SELECT pulse FROM watch WHERE pulse > 0)";
-    assert_eq!(asked.ask(union).await, "n\n760\n");
-    let cut = plan(asked, union).await;
-    assert!(["n1", "n2", "n3"].iter().all(|node| cut.matches(&format!("nodes=[{node}]")).count() == 2), "{cut}");
-    // No row of one side is larger than any of the other.
-    let once = "SELECT count(*) AS n FROM phone p FULL JOIN watch w ON p.steps > w.pulse";
-    assert_eq!(asked.ask(once).await, "n\n760\n");
-    fleet.end().await;
+    assert_eq!(coordinator.query(union).await, "n\n760\n");
+    let staged_plan = explain(coordinator, union).await;
+    assert!(["n1", "n2", "n3"].iter().all(|node| staged_plan.matches(&format!("nodes=[{node}]")).count() == 2), "{staged_plan}");
+    // No row satisfies the join condition.
+    let full_join = "SELECT count(*) AS n FROM phone p FULL JOIN watch w ON p.steps > w.pulse";
+    assert_eq!(coordinator.query(full_join).await, "n\n760\n");
+    test_cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nodes_with_one_core_answer_as_others_do() {
-    let alone = Node::start().await;
-    fill(&alone).await;
-    let fleet = Fleet::with(&["storage", "storage", "storage", "query"], 4, 1, |options| options.threads = 1).await;
-    fill(fleet.node(3)).await;
-    for sql in QUESTIONS {
-        answer_as_one_does(&alone, &fleet, [3], sql).await;
+async fn single_threaded_nodes_match_a_standalone_node() {
+    let standalone = TestNode::start().await;
+    populate(&standalone).await;
+    let test_cluster = TestCluster::start_with(&["storage", "storage", "storage", "query"], 4, 1, |options| options.threads = 1).await;
+    populate(test_cluster.node(3)).await;
+    for sql in QUERIES {
+        assert_matches_standalone(&standalone, &test_cluster, [3], sql).await;
     }
-    fleet.end().await;
-    alone.cluster.shutdown().await;
+    test_cluster.shutdown().await;
+    standalone.cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_wrong_statement_is_the_askers_fault_wherever_it_is_found_out() {
-    let fleet = Fleet::start(&["storage", "storage", "query"], 4, 1).await;
-    fleet.node(2).write(&phones()).await;
+async fn invalid_statement_is_a_client_error_on_any_node() {
+    let test_cluster = TestCluster::start(&["storage", "storage", "query"], 4, 1).await;
+    test_cluster.node(2).write(&phones()).await;
     for sql in [
         "SELECT time_bucket('soon', time) AS t, count(*) FROM phone GROUP BY t",
         "SELECT regexp_replace(device_id, '(', '') AS d, count(*) FROM phone GROUP BY d",
         "SELECT count(*) FROM phone WHERE device_id ~ '(' GROUP BY os",
         "SELECT os, sum(steps * 9223372036854775807) AS s FROM phone GROUP BY os",
     ] {
-        let e = fleet.node(2).csv(sql, RunOptions::default()).await.unwrap_err();
+        let e = test_cluster.node(2).try_query(sql, RunOptions::default()).await.unwrap_err();
         assert!(matches!(e, Error::Sql { .. }), "{sql}: {e:?}");
     }
-    // What keeps a constant from being one above travels with its stage.
-    let cube = plan(fleet.node(2), "SELECT os, steps, count(*) AS n FROM phone WHERE os = 'a' GROUP BY CUBE(os, steps)").await;
-    assert!(cube.contains("ForgetExec") && cube.contains("Network"), "{cube}");
-    fleet.end().await;
+    // The operator that resets constant properties is sent with its stage.
+    let cube = explain(test_cluster.node(2), "SELECT os, steps, count(*) AS n FROM phone WHERE os = 'a' GROUP BY CUBE(os, steps)").await;
+    assert!(cube.contains("ResetPropertiesExec") && cube.contains("Network"), "{cube}");
+    test_cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn large_values_are_bounded_wherever_they_are() {
-    let alone = Node::start().await;
-    let fleet = Fleet::start(&["storage", "storage", "query"], 4, 1).await;
-    alone.write(&phones()).await;
-    fleet.node(2).write(&phones()).await;
-    // Lists of 30 kB beside the rows of their device: batches of them would be too large.
+async fn size_limits_apply_on_every_node() {
+    let standalone = TestNode::start().await;
+    let test_cluster = TestCluster::start(&["storage", "storage", "query"], 4, 1).await;
+    standalone.write(&phones()).await;
+    test_cluster.node(2).write(&phones()).await;
+    // Joining 30 kB lists with the rows of their device would make full batches too large.
     let lists = "SELECT a.device_id AS d, array_agg(b.steps) AS x FROM phone a, phone b WHERE a.steps IN (3, 4) GROUP BY d";
     let sql = format!(
         "SELECT p.device_id, sum(cardinality(x)) AS n FROM ({lists}) JOIN phone p ON d = p.device_id GROUP BY p.device_id ORDER BY p.device_id"
     );
-    answer_as_one_does(&alone, &fleet, [0, 2], &sql).await;
-    for options in ways() {
+    assert_matches_standalone(&standalone, &test_cluster, [0, 2], &sql).await;
+    for options in optimization_modes() {
         let large = "SELECT os, max(length(repeat(device_id, steps * 100000000))) AS n FROM phone GROUP BY os";
-        let e = fleet.node(2).csv(large, options).await.unwrap_err();
-        assert!(matches!(e, Error::OverMemory { .. }), "{e:?}");
+        let e = test_cluster.node(2).try_query(large, options).await.unwrap_err();
+        assert!(matches!(e, Error::MemoryLimitExceeded { .. }), "{e:?}");
     }
-    fleet.end().await;
-    alone.cluster.shutdown().await;
+    test_cluster.shutdown().await;
+    standalone.cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_subquery_of_several_rows_stands_for_no_value() {
-    let fleet = Fleet::start(&["storage", "storage", "storage", "query"], 3, 1).await;
-    fleet.node(3).write(&phones()).await;
+async fn scalar_subquery_with_several_rows_is_an_error() {
+    let test_cluster = TestCluster::start(&["storage", "storage", "storage", "query"], 3, 1).await;
+    test_cluster.node(3).write(&phones()).await;
     for i in [0, 3] {
-        for options in ways() {
-            let e = fleet.node(i).csv("SELECT count(*) FROM phone WHERE steps > (SELECT steps FROM phone WHERE steps < 3)", options).await;
+        for options in optimization_modes() {
+            let e = test_cluster
+                .node(i)
+                .try_query("SELECT count(*) FROM phone WHERE steps > (SELECT steps FROM phone WHERE steps < 3)", options)
+                .await;
             let e = e.unwrap_err();
-            assert_eq!(e.kind(), model::ErrorKind::YourRequest, "{e:?}");
+            assert_eq!(e.kind(), model::ErrorKind::InvalidRequest, "{e:?}");
             assert!(e.to_string().contains("gives several rows"), "{e}");
         }
     }
-    fleet.end().await;
+    test_cluster.shutdown().await;
 }
 
-/// Each node leads one shard, so each stage scans one partition, and groups have rows in all of them.
+/// Each node leads one shard, so each stage scans one partition and every group has rows in all of
+/// them.
 #[tokio::test(flavor = "multi_thread")]
-async fn groups_whose_rows_lie_in_all_shards_are_told_once_whoever_is_asked() {
+async fn groups_spanning_all_shards_appear_once_on_any_coordinator() {
     let lines = |hosts: i64| {
         let line = |i: i64| {
             format!("cpu,host=h{:03},cpu=c{} usage={}i,ok={} {}", i / 12, i % 12, i % 7, ["t", "f"][(i % 2) as usize], (i % 5) * HOUR)
         };
         (0..hosts * 12).map(line).collect::<Vec<_>>().join("\n")
     };
-    let alone = Node::start().await;
-    let fleet = Fleet::start(&["ingest,storage,query", "ingest,storage,query", "ingest,storage,query", "query"], 3, 1).await;
-    for node in [&alone, fleet.node(0)] {
+    let standalone = TestNode::start().await;
+    let test_cluster = TestCluster::start(&["ingest,storage,query", "ingest,storage,query", "ingest,storage,query", "query"], 3, 1).await;
+    for node in [&standalone, test_cluster.node(0)] {
         node.write(&lines(100)).await;
-        node.ask("FLUSH").await;
+        node.query("FLUSH").await;
         node.write(&lines(40)).await;
         node.write("m,room=a v=1i 1\nm,room=b v=2i 2\nm,device_id=d,room=a v=3i 3").await;
     }
@@ -282,234 +291,239 @@ async fn groups_whose_rows_lie_in_all_shards_are_told_once_whoever_is_asked() {
         "SELECT host, cpu, last_value(usage ORDER BY time) AS u FROM cpu GROUP BY host, cpu ORDER BY host, cpu",
         "SELECT count(*) AS n FROM (SELECT DISTINCT a.host FROM cpu a JOIN cpu b ON a.host = b.host AND a.cpu = b.cpu)",
     ] {
-        answer_as_one_does(&alone, &fleet, 0..4, sql).await;
+        assert_matches_standalone(&standalone, &test_cluster, 0..4, sql).await;
     }
-    fleet.end().await;
-    alone.cluster.shutdown().await;
+    test_cluster.shutdown().await;
+    standalone.cluster.shutdown().await;
 }
 
-/// What waits for a merge is bounded, over all shards of a node together.
+/// The data buffered for a merge is limited across all shards of a node.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_large_sorted_answer_may_need_all_rows_of_one_shard_before_the_first_of_another() {
+async fn large_merge_can_drain_one_shard_before_another() {
     const ROWS: usize = 16;
-    let fleet = Fleet::start(&["storage", "storage", "query"], 4, 1).await;
-    let asked = fleet.node(2);
-    asked.write("watch,device_id=w pulse=60i 1").await;
-    let database = asked.cluster.catalog().database("default").unwrap().id;
-    let [first, second, ..] = fleet.led_by(0).await[..] else { panic!("a node leads two of four shards") };
-    let of = |shard: ShardId, letter: &'static str| {
+    let test_cluster = TestCluster::start(&["storage", "storage", "query"], 4, 1).await;
+    let coordinator = test_cluster.node(2);
+    coordinator.write("watch,device_id=w pulse=60i 1").await;
+    let database = coordinator.cluster.catalog().database("default").unwrap().id;
+    let [first, second, ..] = test_cluster.shards_led_by(0).await[..] else { panic!("each node should lead two of the four shards") };
+    let devices_in = |shard: ShardId, letter: &'static str| {
         let devices = (0..).map(move |i| format!("{letter}{i:04}"));
-        devices.filter(move |d| asked.cluster.shard_map().range_of(routing_hash_of_tag(database, d)).shard == shard).take(ROWS)
+        devices.filter(move |d| coordinator.cluster.shard_map().range_of(routing_hash_of_tag(database, d)).shard == shard).take(ROWS)
     };
-    // Longer than a compressor looks back: repeated it takes as many bytes on its way as it has.
+    // The note is longer than the compression window, so repeating it does not compress in transit.
     let mut random = 1_u64;
     let digits = std::iter::repeat_with(|| {
         random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         format!("{:08x}", random >> 32)
     });
     let note: String = digits.take(8_250).collect();
-    // Each row in a file of its own, which is a batch of its own.
-    for (day, (a, b)) in of(first, "a").zip(of(second, "b")).enumerate() {
+    // Put each row in its own file, so that it forms its own batch.
+    for (day, (a, b)) in devices_in(first, "a").zip(devices_in(second, "b")).enumerate() {
         let rest = format!("note=\"{note}\" {}", day as i64 * 24 * HOUR);
-        asked.write(&format!("phone,device_id={a} {rest}\nphone,device_id={b} {rest}")).await;
+        coordinator.write(&format!("phone,device_id={a} {rest}\nphone,device_id={b} {rest}")).await;
         if day % 2 == 1 {
-            asked.ask("FLUSH").await;
+            coordinator.query("FLUSH").await;
         }
     }
-    // In the order that shards have: 32 MiB of the first, then as many of the second.
+    // Use the native order of the shards: 32 MiB from the first, then 32 MiB from the second.
     let sql = "SELECT device_id, repeat(note, 32) AS notes FROM phone ORDER BY device_id NULLS FIRST";
-    let merged = plan(asked, sql).await;
+    let merged = explain(coordinator, sql).await;
     assert!(merged.contains("NetworkCoalesceExec: output_partitions=2, input_tasks=2"), "{merged}");
-    let mut answer = asked.engine.run("default", sql, RunOptions::default()).await.unwrap();
-    while let Some(batch) = answer.next().await {
+    let mut result = coordinator.engine.run("default", sql, RunOptions::default()).await.unwrap();
+    while let Some(batch) = result.next().await {
         batch.unwrap();
     }
-    assert_eq!(answer.summary().rows, 2 * ROWS as u64);
-    fleet.end().await;
+    assert_eq!(result.summary().rows, 2 * ROWS as u64);
+    test_cluster.shutdown().await;
 }
 
-/// From the second device on the node asked does not plan: it knows by the form where the statement goes.
+/// From the second device on, the coordinator skips planning and routes the statement by its
+/// fingerprint.
 #[tokio::test(flavor = "multi_thread")]
-async fn statements_of_one_form_find_the_node_of_each_device() {
-    let alone = Node::start().await;
-    fill(&alone).await;
-    let fleet = Fleet::start(&["storage", "storage", "query"], 6, 1).await;
-    fill(fleet.node(2)).await;
-    let forms: [fn(i64) -> String; 5] = [
+async fn statements_with_one_fingerprint_are_routed_per_device() {
+    let standalone = TestNode::start().await;
+    populate(&standalone).await;
+    let test_cluster = TestCluster::start(&["storage", "storage", "query"], 6, 1).await;
+    populate(test_cluster.node(2)).await;
+    let templates: [fn(i64) -> String; 5] = [
         |d| {
             format!("SELECT count(*) AS n, max(steps) AS s FROM phone WHERE device_id = 'p{d}' AND os = '{}'", ["a", "b"][(d % 2) as usize])
         },
         |d| format!("SELECT time, celsius FROM phone WHERE os = 'a' AND device_id = 'p{d}' ORDER BY time DESC LIMIT 3"),
         |d| format!("SELECT device_id, celsius FROM latest(phone) WHERE device_id = 'p{d}'"),
         |d| format!("SELECT time, celsius FROM phone WHERE device_id = 'p{d}' AND device_id != 'p3' ORDER BY time LIMIT 3"),
-        // About all devices, whatever the form of the others has shown.
+        // This query covers all devices, regardless of how the similar statements were routed.
         |d| format!("SELECT count(*) AS n FROM phone WHERE os = '{}'", ["a", "b", "p3"][(d % 3) as usize]),
     ];
     for d in (0..22).chain(0..4) {
-        for form in forms {
-            let sql = form(d);
-            assert_eq!(fleet.node(2).ask(&sql).await, alone.ask(&sql).await, "{sql}");
+        for template in templates {
+            let sql = template(d);
+            assert_eq!(test_cluster.node(2).query(&sql).await, standalone.query(&sql).await, "{sql}");
         }
     }
-    fleet.end().await;
-    alone.cluster.shutdown().await;
+    test_cluster.shutdown().await;
+    standalone.cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn explain_tells_nodes_and_a_single_device_goes_whole_to_its_node() {
-    let fleet = Fleet::start(&["storage", "storage", "query"], 4, 1).await;
-    let asked = fleet.node(2);
-    fill(asked).await;
-    let spread = plan(asked, "SELECT os, count(*) FROM phone GROUP BY os").await;
+async fn explain_shows_nodes_and_single_device_queries_are_forwarded() {
+    let test_cluster = TestCluster::start(&["storage", "storage", "query"], 4, 1).await;
+    let coordinator = test_cluster.node(2);
+    populate(coordinator).await;
+    let distributed = explain(coordinator, "SELECT os, count(*) FROM phone GROUP BY os").await;
     assert!(
-        spread.contains("Stage 1") && spread.contains("nodes=[n1]") && spread.contains("nodes=[n2]") && spread.contains("(2 of 4 shards"),
-        "{spread}"
+        distributed.contains("Stage 1")
+            && distributed.contains("nodes=[n1]")
+            && distributed.contains("nodes=[n2]")
+            && distributed.contains("(2 of 4 shards"),
+        "{distributed}"
     );
-    // The order of a scan is lost between nodes; the groups are still made where the rows are.
-    let by_device = plan(asked, "SELECT device_id, count(*) FROM phone GROUP BY device_id").await;
+    // Scan order is lost between nodes, but partial aggregation still runs next to the data.
+    let by_device = explain(coordinator, "SELECT device_id, count(*) FROM phone GROUP BY device_id").await;
     assert!(by_device.contains("Stage 1") && !by_device.contains("ordering_mode=Sorted"), "{by_device}");
-    let analyzed = asked.ask("EXPLAIN ANALYZE SELECT device_id, count(*) FROM phone GROUP BY device_id").await;
+    let analyzed = coordinator.query("EXPLAIN ANALYZE SELECT device_id, count(*) FROM phone GROUP BY device_id").await;
     assert!(analyzed.contains("Stage 1") && !analyzed.contains("ordering_mode=Sorted"), "{analyzed}");
-    let whole = plan(asked, OF_ONE_DEVICE[0]).await;
-    assert!(whole.contains("sent whole to node n"), "{whole}");
-    let analyzed = asked.ask("EXPLAIN ANALYZE SELECT os, count(*) FROM phone GROUP BY os").await;
+    let forwarded = explain(coordinator, SINGLE_DEVICE_QUERIES[0]).await;
+    assert!(forwarded.contains("sent whole to node n"), "{forwarded}");
+    let analyzed = coordinator.query("EXPLAIN ANALYZE SELECT os, count(*) FROM phone GROUP BY os").await;
     assert!(analyzed.contains("rows_scanned") && analyzed.contains("nodes=[n1]") && analyzed.contains("nodes=[n2]"), "{analyzed}");
-    let mut answer = asked.engine.run("default", "SELECT os, count(*) FROM phone GROUP BY os", RunOptions::default()).await.unwrap();
-    while let Some(batch) = answer.next().await {
+    let mut result = coordinator.engine.run("default", "SELECT os, count(*) FROM phone GROUP BY os", RunOptions::default()).await.unwrap();
+    while let Some(batch) = result.next().await {
         batch.unwrap();
     }
-    let summary = answer.summary();
+    let summary = result.summary();
     assert_eq!((summary.rows, summary.rows_scanned, summary.shards), (2, 600, 4));
-    fleet.end().await;
+    test_cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn two_scans_agree_wherever_they_run() {
-    let fleet = Arc::new(Fleet::start(&["storage", "storage", "query"], 4, 1).await);
-    fleet.node(2).write(&phones()).await;
-    let over = Arc::new(AtomicBool::new(false));
-    let writing = tokio::spawn({
-        let (fleet, over) = (fleet.clone(), over.clone());
+    let test_cluster = Arc::new(TestCluster::start(&["storage", "storage", "query"], 4, 1).await);
+    test_cluster.node(2).write(&phones()).await;
+    let done = Arc::new(AtomicBool::new(false));
+    let writer = tokio::spawn({
+        let (test_cluster, done) = (test_cluster.clone(), done.clone());
         async move {
             let mut i = 0;
-            while !over.load(Ordering::Relaxed) {
+            while !done.load(Ordering::Relaxed) {
                 i += 1;
-                fleet.node(2).write(&format!("phone,device_id=p{},os=a celsius=1,steps=1i {}", i % 20, 1_000 * HOUR + i)).await;
+                test_cluster.node(2).write(&format!("phone,device_id=p{},os=a celsius=1,steps=1i {}", i % 20, 1_000 * HOUR + i)).await;
             }
             i
         }
     });
-    let whole = "SELECT a.n = b.n AS same FROM (SELECT count(*) AS n FROM phone) a, (SELECT count(*) AS n FROM phone) b";
+    let two_counts = "SELECT a.n = b.n AS same FROM (SELECT count(*) AS n FROM phone) a, (SELECT count(*) AS n FROM phone) b";
     let joined = "SELECT count(*) = max(n) AS same FROM phone, (SELECT count(*) AS n FROM phone)";
     let device = "SELECT a.n = b.n AS same FROM (SELECT count(*) AS n FROM phone WHERE device_id = 'p3') a, \
                   (SELECT count(*) AS n FROM phone WHERE device_id = 'p3') b";
-    // The subquery is asked first, by itself.
+    // The scalar subquery is executed first, separately.
     let value = "SELECT count(*) = (SELECT count(*) FROM phone) AS same FROM phone";
     for _ in 0..8 {
-        for sql in [whole, joined, device, value] {
-            for options in ways() {
+        for sql in [two_counts, joined, device, value] {
+            for options in optimization_modes() {
                 for i in 0..3 {
-                    assert_eq!(fleet.node(i).csv(sql, options.clone()).await.unwrap(), "same\ntrue\n", "{sql}");
+                    assert_eq!(test_cluster.node(i).try_query(sql, options.clone()).await.unwrap(), "same\ntrue\n", "{sql}");
                 }
             }
         }
     }
-    over.store(true, Ordering::Relaxed);
-    assert!(writing.await.unwrap() > 0);
-    Arc::into_inner(fleet).unwrap().end().await;
+    done.store(true, Ordering::Relaxed);
+    assert!(writer.await.unwrap() > 0);
+    Arc::into_inner(test_cluster).unwrap().shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_write_is_seen_by_every_node_asked_afterwards_even_with_new_tables_and_tags() {
-    let fleet = Fleet::start(&["ingest,storage,query", "storage,query", "query"], 4, 1).await;
+async fn write_is_visible_on_every_node_even_with_new_tables_and_tags() {
+    let test_cluster = TestCluster::start(&["ingest,storage,query", "storage,query", "query"], 4, 1).await;
     for round in 0..12 {
-        let (to, from) = (fleet.node(round % 3), fleet.node((round + 1) % 3));
+        let (to, from) = (test_cluster.node(round % 3), test_cluster.node((round + 1) % 3));
         to.write(&format!(
             "car,device_id=c1,tag{round}=x speed={round} {round}\ncar,device_id=c{round},tag{round}=y speed={round} {round}"
         ))
         .await;
         to.write(&format!("table{round},device_id=c1 v={round} 1")).await;
-        assert_eq!(from.ask(&format!("SELECT v FROM table{round}")).await, format!("v\n{round}.0\n"));
-        assert_eq!(from.ask("SELECT count(*) AS n FROM car").await, format!("n\n{}\n", 2 * (round + 1)), "round {round}");
-        assert_eq!(from.ask(&format!("SELECT count(*) AS n FROM car WHERE tag{round} = 'x'")).await, "n\n1\n");
+        assert_eq!(from.query(&format!("SELECT v FROM table{round}")).await, format!("v\n{round}.0\n"));
+        assert_eq!(from.query("SELECT count(*) AS n FROM car").await, format!("n\n{}\n", 2 * (round + 1)), "round {round}");
+        assert_eq!(from.query(&format!("SELECT count(*) AS n FROM car WHERE tag{round} = 'x'")).await, "n\n1\n");
         if round % 4 == 3 {
-            to.ask("FLUSH").await;
+            to.query("FLUSH").await;
         }
     }
-    fleet.end().await;
+    test_cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_field_is_in_every_row_that_is_asked_for_whole_even_where_the_catalog_lags() {
-    let fleet = Fleet::start(&["ingest,storage,query", "storage,query", "query"], 4, 1).await;
+async fn select_star_includes_a_new_field_even_if_the_catalog_lags() {
+    let test_cluster = TestCluster::start(&["ingest,storage,query", "storage,query", "query"], 4, 1).await;
     let devices = 0..8;
     for round in 0..12 {
-        let (to, from) = (fleet.node(round % 3), fleet.node((round + 1) % 3));
+        let (to, from) = (test_cluster.node(round % 3), test_cluster.node((round + 1) % 3));
         let table = format!("car{}", round / 6);
         to.write(&devices.clone().map(|d| format!("{table},device_id=c{d} f{round}={round} 1\n")).collect::<String>()).await;
-        for of in [table.clone(), format!("latest({table})")] {
-            let answer = from.ask(&format!("SELECT * FROM {of}")).await;
-            assert!(answer.lines().next().unwrap().ends_with(&format!(",f{round}")), "{of}, round {round}: {answer}");
-            assert_eq!(answer.matches(&format!(",{round}.0\n")).count(), 8, "{of}, round {round}: {answer}");
+        for relation in [table.clone(), format!("latest({table})")] {
+            let result = from.query(&format!("SELECT * FROM {relation}")).await;
+            assert!(result.lines().next().unwrap().ends_with(&format!(",f{round}")), "{relation}, round {round}: {result}");
+            assert_eq!(result.matches(&format!(",{round}.0\n")).count(), 8, "{relation}, round {round}: {result}");
         }
     }
-    fleet.end().await;
+    test_cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_question_that_was_planned_before_a_field_came_is_planned_anew() {
-    let fleet = Fleet::start(&["ingest,storage,query", "query"], 2, 1).await;
-    let asked = fleet.node(1);
+async fn query_planned_with_a_stale_schema_is_replanned() {
+    let test_cluster = TestCluster::start(&["ingest,storage,query", "query"], 2, 1).await;
+    let coordinator = test_cluster.node(1);
     for round in 0.. {
         let table = format!("car{round}");
-        fleet.node(0).write(&format!("{table},device_id=c1 v=1 1\n{table},device_id=c2 v=1 1")).await;
-        assert_eq!(asked.ask(&format!("SELECT count(*) AS n FROM {table}")).await, "n\n2\n");
-        // Rows of a version that is agreed on once a question to them was refused.
-        let before = figure(asked, "alluvium_queries_begun_anew_total");
-        let is_begun_anew = || async { figure(asked, "alluvium_queries_begun_anew_total") > before };
-        fleet.node(0).write_ahead(&format!("{table},device_id=c1 v=2 1"), 1).await;
+        test_cluster.node(0).write(&format!("{table},device_id=c1 v=1 1\n{table},device_id=c2 v=1 1")).await;
+        assert_eq!(coordinator.query(&format!("SELECT count(*) AS n FROM {table}")).await, "n\n2\n");
+        // Write rows with a schema version that is committed only after a query on them has been
+        // rejected.
+        let before = metric_value(coordinator, "alluvium_queries_begun_anew_total");
+        let was_retried = || async { metric_value(coordinator, "alluvium_queries_begun_anew_total") > before };
+        test_cluster.node(0).write_with_newer_schema(&format!("{table},device_id=c1 v=2 1"), 1).await;
         let sql = format!("SELECT * FROM {table} ORDER BY device_id");
         let column = NewColumn { name: "w".into(), field: Some(ColumnType::F64) };
-        let agreed = async {
-            fleet.until("the question is begun anew", is_begun_anew).await;
-            fleet.node(0).cluster.add_columns("default", [(table.as_str().into(), vec![column])].into()).await
+        let schema_change = async {
+            test_cluster.wait_until("the query is retried", was_retried).await;
+            test_cluster.node(0).cluster.add_columns("default", [(table.as_str().into(), vec![column])].into()).await
         };
-        let (answer, agreed) = futures::join!(asked.csv(&sql, RunOptions::default()), agreed);
-        agreed.unwrap();
-        match answer {
-            Ok(answer) => {
+        let (result, schema_change) = futures::join!(coordinator.try_query(&sql, RunOptions::default()), schema_change);
+        schema_change.unwrap();
+        match result {
+            Ok(result) => {
                 let time = "1970-01-01T00:00:00.000000001Z";
-                assert_eq!(answer, format!("time,device_id,v,w\n{time},c1,2.0,\n{time},c2,1.0,\n"));
+                assert_eq!(result, format!("time,device_id,v,w\n{time},c1,2.0,\n{time},c2,1.0,\n"));
                 break;
             }
-            // The field took longer than all attempts.
+            // The schema change took longer than all retries.
             Err(e) => assert!(matches!(e, Error::StaleSchema { .. }), "{e:?}"),
         }
-        assert!(round < 100, "no question was answered in the end");
+        assert!(round < 100, "no query succeeded in 100 rounds");
     }
-    fleet.end().await;
+    test_cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_list_of_files_says_which_shards_it_lacks() {
-    let mut fleet = Fleet::start(&["storage", "storage", "storage", "query"], 3, 1).await;
-    let led = fleet.led_by(0).await;
+async fn system_files_reports_missing_shards() {
+    let mut test_cluster = TestCluster::start(&["storage", "storage", "storage", "query"], 3, 1).await;
+    let led = test_cluster.shards_led_by(0).await;
     assert!(!led.is_empty());
-    fleet.kill(0).await;
-    let are_named = || async {
-        let allow = RunOptions { partial: Partial::Allow, ..RunOptions::default() };
-        fleet.node(3).engine.run("default", "SELECT * FROM system.files", allow).await.unwrap().summary().missing == led
+    test_cluster.kill(0).await;
+    let are_reported = || async {
+        let allow = RunOptions { partial: PartialResults::Allow, ..RunOptions::default() };
+        test_cluster.node(3).engine.run("default", "SELECT * FROM system.files", allow).await.unwrap().summary().missing_shards == led
     };
-    // A slow machine's other nodes may be late too.
-    fleet.until("just those are named", are_named).await;
-    fleet.end().await;
+    // On a slow machine the other nodes may time out too.
+    test_cluster.wait_until("exactly the shards of the killed node are reported missing", are_reported).await;
+    test_cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn system_tables_tell_of_all_nodes() {
-    let fleet = Fleet::start(&["ingest,storage,query", "storage", "query"], 4, 1).await;
-    fill(fleet.node(2)).await;
-    fleet.node(2).ask("FLUSH").await;
+async fn system_tables_cover_all_nodes() {
+    let test_cluster = TestCluster::start(&["ingest,storage,query", "storage", "query"], 4, 1).await;
+    populate(test_cluster.node(2)).await;
+    test_cluster.node(2).query("FLUSH").await;
     let tables = [
         "SELECT node_id, roles, state, started FROM system.nodes ORDER BY node_id",
         "SELECT shard_id, leader, replicas, applied_index > 0 AS applied FROM system.shards ORDER BY shard_id",
@@ -517,46 +531,50 @@ async fn system_tables_tell_of_all_nodes() {
         "SELECT sum(rows) AS rows FROM system.devices",
     ];
     for sql in tables {
-        let answers: Vec<String> = futures::future::join_all(fleet.living().map(|node| node.ask(sql))).await;
-        assert!(answers.iter().all(|a| *a == answers[0]), "{answers:?}");
-        assert!(answers[0].lines().count() > 1 && !answers[0].contains("false") && !answers[0].contains("down"), "{}", answers[0]);
+        let results: Vec<String> = futures::future::join_all(test_cluster.running_nodes().map(|node| node.query(sql))).await;
+        assert!(results.iter().all(|a| *a == results[0]), "{results:?}");
+        assert!(results[0].lines().count() > 1 && !results[0].contains("false") && !results[0].contains("down"), "{}", results[0]);
     }
-    let drained = fleet.node(0).cluster.node_id();
-    fleet.node(1).cluster.set_node_state(drained, cluster::NodeState::Draining).await.unwrap();
-    fleet
-        .until("all to say that it drains, itself too", || async {
-            let states = fleet.living().map(|node| node.ask("SELECT state FROM system.nodes WHERE node_id = 'n1'"));
+    let drained = test_cluster.node(0).cluster.node_id();
+    test_cluster.node(1).cluster.set_node_state(drained, cluster::NodeState::Draining).await.unwrap();
+    test_cluster
+        .wait_until("all nodes report the node as draining", || async {
+            let states = test_cluster.running_nodes().map(|node| node.query("SELECT state FROM system.nodes WHERE node_id = 'n1'"));
             futures::future::join_all(states).await.iter().all(|state| state == "state\ndraining\n")
         })
         .await;
-    fleet.end().await;
+    test_cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_newest_rows_are_found_on_other_nodes_without_reading_history() {
-    let fleet = Fleet::start(&["storage", "storage", "query"], 4, 1).await;
-    let asked = fleet.node(2);
+async fn latest_rows_on_remote_nodes_are_found_without_a_full_scan() {
+    let test_cluster = TestCluster::start(&["storage", "storage", "query"], 4, 1).await;
+    let coordinator = test_cluster.node(2);
     for day in 0..10 {
         let lines: Vec<String> =
             (0..200).map(|i| format!("phone,device_id=p{},os=a v={i} {}", i % 20, day * 24 * HOUR + i * HOUR / 100)).collect();
-        asked.write(&lines.join("\n")).await;
+        coordinator.write(&lines.join("\n")).await;
         if day % 3 == 0 {
-            asked.ask("FLUSH").await;
+            coordinator.query("FLUSH").await;
         }
     }
-    for (sql, at_most) in [
+    for (sql, max_rows) in [
         ("SELECT time, device_id, v FROM phone ORDER BY time DESC LIMIT 3", 500),
         ("SELECT time, v FROM phone WHERE device_id = 'p7' ORDER BY time DESC LIMIT 1", 20),
         ("SELECT max(time) FROM phone", 500),
     ] {
-        let mut answer = asked.engine.run("default", sql, RunOptions::default()).await.unwrap();
-        while let Some(batch) = answer.next().await {
+        let mut result = coordinator.engine.run("default", sql, RunOptions::default()).await.unwrap();
+        while let Some(batch) = result.next().await {
             batch.unwrap();
         }
-        let scanned = answer.summary().rows_scanned;
-        assert!(scanned > 0 && scanned <= at_most, "{sql}: {scanned} rows\n{}", asked.ask(&format!("EXPLAIN ANALYZE {sql}")).await);
-        let [quick, slow] = ways().map(|options| asked.csv(sql, options));
-        assert_eq!(quick.await.unwrap(), slow.await.unwrap());
+        let scanned = result.summary().rows_scanned;
+        assert!(
+            scanned > 0 && scanned <= max_rows,
+            "{sql}: {scanned} rows\n{}",
+            coordinator.query(&format!("EXPLAIN ANALYZE {sql}")).await
+        );
+        let [optimized, unoptimized] = optimization_modes().map(|options| coordinator.try_query(sql, options));
+        assert_eq!(optimized.await.unwrap(), unoptimized.await.unwrap());
     }
-    fleet.end().await;
+    test_cluster.shutdown().await;
 }

@@ -1,15 +1,19 @@
-//! Decides which files of a shard to merge next, if any.
+//! Compaction picker: a pure function from a shard's live files to the next compaction, if any.
 //!
-//! A pure function of the live files. Within a partition (a table's day) only neighbours in the order of writes are merged,
-//! so that the order of what is left stays the order of writes (docs/rules.md#2). Files are merged when there are enough of
-//! about one size: a row is then rewritten about log6(rows of its day / rows of a flush) times, once or twice in practice; of a table
-//! with few rows a few times more, because files that are small anyway are merged as soon as none outweighs the others.
-//! A day that gets no more files would wait for ever: what it has is merged once it is at rest.
+//! Within a partition (one day of one table), only files that are adjacent in write order are
+//! compacted together, which preserves write order (docs/rules.md#2). The policy is size-tiered:
+//! files are compacted once there are enough of similar size. A row is rewritten about log6(rows
+//! per day / rows per flush) times, which is once or twice in practice. Rows of small tables are
+//! rewritten a few more times, because small files are compacted as soon as none outweighs the
+//! rest. A day that receives no more files would never reach the threshold, so it is compacted once
+//! it is idle.
 //!
-//! `late/` files hold rows of several days. They are merged with each other, and a day that has enough rows in them gets a file
-//! of its own; the others stay together, so that rows of very many days do not become as many files. The invariant which
-//! makes this safe: the files that hold rows of one day have disjoint spans of the log. Every plan keeps it
-//! (`tests::every_plan_keeps_the_order_of_writes`). A damaged file stays where it is, and others are not merged across it.
+//! `late/` files contain rows of several days. They are compacted with each other, and a day with
+//! enough rows in them is split into its own file. The other days stay together, so that rows
+//! spread over very many days do not create as many files. This is safe because of one invariant:
+//! the files that contain rows of a given day have disjoint log ranges. Every plan preserves it
+//! (`tests::every_plan_preserves_write_order`). A corrupt file is left in place, and no compaction
+//! spans it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -19,284 +23,311 @@ use model::{DatabaseId, LogIndex, TableId, Timestamp};
 use crate::manifest::FileMeta;
 use crate::range::HashRange;
 
-/// Files of about one size that are worth a merge.
+/// Number of similarly sized files that triggers a compaction.
 const FAN_IN: usize = 6;
-/// Files that one merge reads at most: each costs a decoder's memory.
+/// Maximum number of input files per compaction. Each needs memory for a decoder.
 const MAX_INPUTS: usize = 32;
-/// Rows that the output of a merge has at most, unless everything is to be merged: a file beyond is good enough.
+/// Maximum number of output rows, except in a full compaction. Larger files gain little from
+/// further compaction.
 const MAX_ROWS: u64 = 256 << 20;
-/// Bytes that the files of one merge have at most, unless everything is to be merged: they stand twice while it runs.
+/// Maximum total input size, except in a full compaction. The data is on disk twice while the
+/// compaction runs.
 const MAX_BYTES: u64 = 32 << 30;
-/// A file weighs as many rows as it has, or as it would have if each took so many bytes: rows of usual size take less.
+/// Bytes that count as one row when weighing a file (see [`weight`]). Typical rows are smaller.
 const LARGE_ROW_BYTES: u64 = 1 << 10;
-/// Rows in merged `late/` files from which a day gets a file of its own.
-const OWN_FILE_ROWS: u64 = 16 << 10;
-/// Days of a `late/` file up to which each gets a file of its own, however few rows it has, when everything is to be merged.
-const FEW_DAYS: usize = 32;
+/// Minimum number of rows in compacted `late/` files for a day to get its own file.
+const MIN_OWN_FILE_ROWS: u64 = 16 << 10;
+/// In a full compaction, a `late/` file with at most this many days is split into one file per day,
+/// regardless of row counts.
+const MAX_DAYS_TO_SPLIT: usize = 32;
 
-/// What to do with some neighbouring files of one table.
+/// A compaction of adjacent files of one table.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Plan {
-    /// The table.
+pub struct CompactionPlan {
+    /// Id of the table.
     pub table: TableId,
-    /// The files that leave, oldest first.
+    /// The files to be replaced, oldest first.
     pub inputs: Vec<FileMeta>,
-    /// What takes their place.
-    pub step: Step,
+    /// The action that determines the outputs.
+    pub action: CompactionAction,
 }
 
-/// What takes the place of a plan's inputs.
+/// The action that a compaction performs on its inputs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Step {
-    /// Nothing: all their rows are older than the retention cutoff.
+pub enum CompactionAction {
+    /// Drops the inputs without output, because all their rows are older than the retention cutoff.
     Expire,
-    /// One file of this day.
+    /// Merges the inputs into one file for this day.
     Merge(i32),
-    /// A file for each of these days and for each that has enough rows, and one `late/` file for all others.
-    Late(Vec<i32>),
+    /// Rewrites `late/` files: one file for each listed day and each day with enough rows, and one
+    /// `late/` file for the rest.
+    RewriteLate(Vec<i32>),
 }
 
-impl Plan {
-    /// The span of the log that the outputs cover.
-    pub fn span(&self) -> (LogIndex, LogIndex) {
-        span(&self.inputs)
+impl CompactionPlan {
+    /// Returns the range of log indexes that the outputs cover.
+    pub fn log_range(&self) -> (LogIndex, LogIndex) {
+        log_range(&self.inputs)
     }
 
-    /// The outputs' level.
+    /// Returns the level of the outputs.
     pub fn level(&self) -> u8 {
         self.inputs.iter().map(|f| f.level).max().unwrap_or(0).saturating_add(1)
     }
 }
 
-fn span<'a>(files: impl IntoIterator<Item = &'a FileMeta>) -> (LogIndex, LogIndex) {
-    let spans = files.into_iter().map(|f| (f.from, f.to));
-    spans.reduce(|(from, to), (f, t)| (from.min(f), to.max(t))).unwrap_or_default()
+fn log_range<'a>(files: impl IntoIterator<Item = &'a FileMeta>) -> (LogIndex, LogIndex) {
+    let ranges = files.into_iter().map(|f| (f.from, f.to));
+    ranges.reduce(|(from, to), (f, t)| (from.min(f), to.max(t))).unwrap_or_default()
 }
 
-/// Of the days that `late/` files have so many rows of, those that get a file of their own, `apart` among them, and those that
-/// share one.
-pub(super) fn sift(rows: &BTreeMap<i32, u64>, apart: &[i32]) -> (Vec<i32>, Vec<i32>) {
+/// Partitions the days of `late/` files, given their row counts, into days that get their own file
+/// (including `separate_days`) and days that share one.
+pub(super) fn partition_late_days(rows: &BTreeMap<i32, u64>, separate_days: &[i32]) -> (Vec<i32>, Vec<i32>) {
     let (own, shared): (Vec<i32>, Vec<i32>) =
-        rows.keys().copied().partition(|day| rows[day] >= OWN_FILE_ROWS || apart.binary_search(day).is_ok());
-    // A `late/` file of one day would be nothing but a detour.
+        rows.keys().copied().partition(|day| rows[day] >= MIN_OWN_FILE_ROWS || separate_days.binary_search(day).is_ok());
+    // A `late/` file with a single day would only have to be rewritten again.
     if shared.len() == 1 { (rows.keys().copied().collect(), Vec::new()) } else { (own, shared) }
 }
 
-/// How eagerly files are merged.
+/// Controls how aggressively files are compacted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Eagerness {
-    /// Only what pays.
-    WhenItPays,
-    /// That, and then what has waited in vain for enough files of its size.
-    AlsoDaysAtRest {
-        /// The flushed index of a good while ago: a day rests that has got no file since.
+pub enum CompactionMode {
+    /// Runs only the compactions that are worth their cost.
+    Incremental,
+    /// Like `Incremental`, but also compacts idle days that never accumulated enough similarly
+    /// sized files.
+    IncludeIdleDays {
+        /// The flushed index at an earlier time. A day is idle if it has received no file since.
         since: LogIndex,
     },
-    /// Until each row stands once, packed richly, that is in files which reach no further than this entry of the log. With
-    /// later ones a shard that is written to would never be done.
-    UntilEachRowStandsOnce {
-        /// The flushed index when that was asked for.
-        upto: LogIndex,
+    /// Compacts until every row is stored once and highly compressed, considering only files up to
+    /// a fixed log index. Without that limit, a shard that is being written to would never finish.
+    Full {
+        /// The flushed index at the time of the request.
+        up_to: LogIndex,
     },
 }
 
-/// What a plan has to go around.
+/// Constraints on the choice of input files.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Obstacles {
-    /// Paths of files that are not to be read.
-    pub damaged: BTreeSet<String>,
-    /// Bytes that the files of one merge may have.
-    pub room: u64,
+pub struct CompactionConstraints {
+    /// Paths of corrupt files, which must not be read.
+    pub corrupt_files: BTreeSet<String>,
+    /// Maximum total size in bytes of the inputs of one compaction.
+    pub max_input_bytes: u64,
 }
 
-impl Default for Obstacles {
-    /// None at all.
-    fn default() -> Obstacles {
-        Obstacles { damaged: BTreeSet::new(), room: u64::MAX }
+impl Default for CompactionConstraints {
+    /// Returns no constraints.
+    fn default() -> CompactionConstraints {
+        CompactionConstraints { corrupt_files: BTreeSet::new(), max_input_bytes: u64::MAX }
     }
 }
 
-/// The next thing to do with the live files of one shard (of `table`, or of all); `None`: nothing is worth it.
-pub fn plan<'a>(
+/// Picks the next compaction among the live files of one shard, restricted to `table` if given.
+/// Returns `None` if no compaction is worthwhile.
+pub fn pick_compaction<'a>(
     files: impl IntoIterator<Item = &'a FileMeta>,
     cutoffs: &BTreeMap<u32, i64>,
     range: &HashRange,
     table: Option<TableId>,
-    eagerness: Eagerness,
-    obstacles: &Obstacles,
-) -> Option<Plan> {
+    mode: CompactionMode,
+    constraints: &CompactionConstraints,
+) -> Option<CompactionPlan> {
     let mut tables: BTreeMap<TableId, Vec<&FileMeta>> = BTreeMap::new();
     for file in files.into_iter().filter(|f| table.is_none_or(|t| f.table == t)) {
         tables.entry(file.table).or_default().push(file);
     }
-    let can_take = |file: &FileMeta| {
-        let is_asked_for = match eagerness {
-            Eagerness::WhenItPays | Eagerness::AlsoDaysAtRest { .. } => true,
-            Eagerness::UntilEachRowStandsOnce { upto } => file.to <= upto,
+    let is_eligible = |file: &FileMeta| {
+        let is_in_scope = match mode {
+            CompactionMode::Incremental | CompactionMode::IncludeIdleDays { .. } => true,
+            CompactionMode::Full { up_to } => file.to <= up_to,
         };
-        is_asked_for && !obstacles.damaged.contains(&file.path) && file.bytes <= obstacles.room
+        is_in_scope && !constraints.corrupt_files.contains(&file.path) && file.bytes <= constraints.max_input_bytes
     };
-    let max_bytes = MAX_BYTES.min(obstacles.room);
+    let max_bytes = MAX_BYTES.min(constraints.max_input_bytes);
     tables.into_iter().find_map(|(table, mut files)| {
         files.sort_by_key(|f| (f.from, f.to));
-        let chosen = expired(&files, cutoffs).or_else(|| of_unknown_days(&files, can_take));
-        let chosen = chosen.or_else(|| late(&files, eagerness, max_bytes, can_take));
-        let chosen = chosen.or_else(|| days(&files, eagerness, max_bytes, can_take));
-        let chosen = chosen.or_else(|| partly_expired(&files, cutoffs, can_take));
-        let chosen = chosen.or_else(|| wide(&files, range, can_take));
-        chosen.or_else(|| at_rest(&files, eagerness, max_bytes, can_take)).map(|(inputs, step)| Plan { table, inputs, step })
+        let candidate = pick_expired(&files, cutoffs).or_else(|| pick_unknown_days(&files, is_eligible));
+        let candidate = candidate.or_else(|| pick_late(&files, mode, max_bytes, is_eligible));
+        let candidate = candidate.or_else(|| pick_day_files(&files, mode, max_bytes, is_eligible));
+        let candidate = candidate.or_else(|| pick_partly_expired(&files, cutoffs, is_eligible));
+        let candidate = candidate.or_else(|| pick_pre_split(&files, range, is_eligible));
+        candidate.or_else(|| pick_idle(&files, mode, max_bytes, is_eligible)).map(|(inputs, action)| CompactionPlan {
+            table,
+            inputs,
+            action,
+        })
     })
 }
 
-type Chosen = (Vec<FileMeta>, Step);
+type Candidate = (Vec<FileMeta>, CompactionAction);
 
-fn owned(files: &[&FileMeta]) -> Vec<FileMeta> {
+fn clone_files(files: &[&FileMeta]) -> Vec<FileMeta> {
     files.iter().map(|&f| f.clone()).collect()
 }
 
-/// Files that were flushed when the cutoff had passed them already (others leave with the retention entry itself).
-fn expired(files: &[&FileMeta], cutoffs: &BTreeMap<u32, i64>) -> Option<Chosen> {
-    let expired: Vec<&FileMeta> = files.iter().copied().filter(|f| f.max_time < cutoff_of(f.database, cutoffs)).collect();
-    (!expired.is_empty()).then(|| (owned(&expired), Step::Expire))
+/// Picks files that were already expired when they were flushed. Other expired files are removed by
+/// the retention log entry itself.
+fn pick_expired(files: &[&FileMeta], cutoffs: &BTreeMap<u32, i64>) -> Option<Candidate> {
+    let expired: Vec<&FileMeta> = files.iter().copied().filter(|f| f.max_time < retention_cutoff(f.database, cutoffs)).collect();
+    (!expired.is_empty()).then(|| (clone_files(&expired), CompactionAction::Expire))
 }
 
-/// A `late/` file whose newer rows keep expired ones on the disk, for years where a device's clock was ahead. It is rewritten by itself
-/// once they are a day overdue: so once a day at most.
-fn partly_expired(files: &[&FileMeta], cutoffs: &BTreeMap<u32, i64>, can_take: impl Fn(&FileMeta) -> bool) -> Option<Chosen> {
-    let is_overdue = |file: &FileMeta| file.min_time < cutoff_of(file.database, cutoffs).saturating_sub(Timestamp::DAY);
-    files.iter().find(|f| f.day.is_none() && is_overdue(f) && can_take(f)).map(|file| (owned(&[file]), Step::Late(Vec::new())))
+/// Picks a `late/` file whose newer rows keep expired rows on disk, possibly for years if a
+/// device's clock was ahead. The file is rewritten alone once its oldest rows have been expired for
+/// a day, so at most once per day.
+fn pick_partly_expired(files: &[&FileMeta], cutoffs: &BTreeMap<u32, i64>, is_eligible: impl Fn(&FileMeta) -> bool) -> Option<Candidate> {
+    let is_overdue = |file: &FileMeta| file.min_time < retention_cutoff(file.database, cutoffs).saturating_sub(Timestamp::DAY);
+    files
+        .iter()
+        .find(|f| f.day.is_none() && is_overdue(f) && is_eligible(f))
+        .map(|file| (clone_files(&[file]), CompactionAction::RewriteLate(Vec::new())))
 }
 
-fn cutoff_of(database: DatabaseId, cutoffs: &BTreeMap<u32, i64>) -> i64 {
+fn retention_cutoff(database: DatabaseId, cutoffs: &BTreeMap<u32, i64>) -> i64 {
     cutoffs.get(&database.0).copied().unwrap_or(i64::MIN)
 }
 
-/// A `late/` file that would keep the files of all days apart: rewritten by itself, it says which it has.
-fn of_unknown_days(files: &[&FileMeta], can_take: impl Fn(&FileMeta) -> bool) -> Option<Chosen> {
-    files.iter().find(|f| f.days.is_none() && can_take(f)).map(|file| (owned(&[file]), Step::Late(Vec::new())))
+/// Picks a `late/` file whose days are unknown, which would block compaction of every day.
+/// Rewriting it alone records its days.
+fn pick_unknown_days(files: &[&FileMeta], is_eligible: impl Fn(&FileMeta) -> bool) -> Option<Candidate> {
+    files.iter().find(|f| f.days.is_none() && is_eligible(f)).map(|file| (clone_files(&[file]), CompactionAction::RewriteLate(Vec::new())))
 }
 
-/// A file that holds rows of other shards since a split: it is rewritten by itself, which gives their place back.
-fn wide(files: &[&FileMeta], range: &HashRange, can_take: impl Fn(&FileMeta) -> bool) -> Option<Chosen> {
-    let file = files.iter().copied().find(|f| range.is_narrower_than(f.range_version) && can_take(f))?;
-    Some((owned(&[file]), file.day.map_or(Step::Late(Vec::new()), Step::Merge)))
+/// Picks a file that still contains rows of other shards after a split. Rewriting it alone reclaims
+/// their space.
+fn pick_pre_split(files: &[&FileMeta], range: &HashRange, is_eligible: impl Fn(&FileMeta) -> bool) -> Option<Candidate> {
+    let file = files.iter().copied().find(|f| range.is_narrower_than(f.range_version) && is_eligible(f))?;
+    Some((clone_files(&[file]), file.day.map_or(CompactionAction::RewriteLate(Vec::new()), CompactionAction::Merge)))
 }
 
-/// Neighbours among the `late/` files become one. What would lose its place in the order of writes is cut off before.
-fn late(files: &[&FileMeta], eagerness: Eagerness, max_bytes: u64, can_take: impl Fn(&FileMeta) -> bool) -> Option<Chosen> {
+/// Picks adjacent `late/` files to compact into one. Days whose write order that would violate are
+/// split off first.
+fn pick_late(files: &[&FileMeta], mode: CompactionMode, max_bytes: u64, is_eligible: impl Fn(&FileMeta) -> bool) -> Option<Candidate> {
     let late: Vec<&FileMeta> = files.iter().copied().filter(|f| f.day.is_none()).collect();
-    late.split(|f| !can_take(f)).find_map(|run| {
-        let run = match eagerness {
-            Eagerness::WhenItPays | Eagerness::AlsoDaysAtRest { .. } => &run[neighbours_of_a_size(run, FAN_IN, max_bytes)?],
-            Eagerness::UntilEachRowStandsOnce { .. } => &run[..run.len().min(MAX_INPUTS)],
+    late.split(|f| !is_eligible(f)).find_map(|run| {
+        let run = match mode {
+            CompactionMode::Incremental | CompactionMode::IncludeIdleDays { .. } => &run[find_similar_size_run(run, FAN_IN, max_bytes)?],
+            CompactionMode::Full { .. } => &run[..run.len().min(MAX_INPUTS)],
         };
-        let apart: BTreeSet<i32> = match run {
+        let separate_days: BTreeSet<i32> = match run {
             [] => return None,
-            [file] if file.days().len() <= FEW_DAYS => file.days().iter().copied().collect(),
-            // The last one: its rows of days that have files of their own go there.
-            [_] => files.iter().filter(|f| can_take(f)).filter_map(|f| f.day).collect(),
+            [file] if file.days().len() <= MAX_DAYS_TO_SPLIT => file.days().iter().copied().collect(),
+            // The last `late/` file: split off the days that already have their own files.
+            [_] => files.iter().filter(|f| is_eligible(f)).filter_map(|f| f.day).collect(),
             _ => {
-                let (from, to) = span(run.iter().copied());
+                let (from, to) = log_range(run.iter().copied());
                 let between = files.iter().filter(|f| f.from <= to && f.to >= from && run.iter().all(|r| r.path != f.path));
                 between.flat_map(|f| f.days().into_owned()).collect()
             }
         };
-        let cut = run.iter().find_map(|&file| {
-            let days: Vec<i32> = file.days().iter().copied().filter(|day| apart.contains(day)).collect();
-            (!days.is_empty()).then(|| (owned(&[file]), Step::Late(days)))
+        let split_off = run.iter().find_map(|&file| {
+            let days: Vec<i32> = file.days().iter().copied().filter(|day| separate_days.contains(day)).collect();
+            (!days.is_empty()).then(|| (clone_files(&[file]), CompactionAction::RewriteLate(days)))
         });
-        cut.or_else(|| (run.len() > 1 || run[0].level == 0).then(|| (owned(run), Step::Late(Vec::new()))))
+        split_off.or_else(|| (run.len() > 1 || run[0].level == 0).then(|| (clone_files(run), CompactionAction::RewriteLate(Vec::new()))))
     })
 }
 
-/// Of each day with a file of its own, all that have rows of it.
-fn by_day<'a>(files: &[&'a FileMeta]) -> BTreeMap<i32, Vec<&'a FileMeta>> {
+/// Maps each day that has its own file to all files that contain rows of that day.
+fn group_by_day<'a>(files: &[&'a FileMeta]) -> BTreeMap<i32, Vec<&'a FileMeta>> {
     let mut days: BTreeMap<i32, Vec<&FileMeta>> = files.iter().filter_map(|f| Some((f.day?, Vec::new()))).collect();
     for &file in files {
         for day in file.days().iter() {
-            if let Some(of_day) = days.get_mut(day) {
-                of_day.push(file);
+            if let Some(day_files) = days.get_mut(day) {
+                day_files.push(file);
             }
         }
     }
     days
 }
 
-fn days(files: &[&FileMeta], eagerness: Eagerness, max_bytes: u64, can_take: impl Fn(&FileMeta) -> bool) -> Option<Chosen> {
-    by_day(files).into_iter().find_map(|(day, of_day)| {
-        // A late file between two files of the day keeps them from being neighbours.
-        let runs = of_day.split(|f| f.day.is_none() || !can_take(f));
+/// Picks adjacent files of one day to compact into one.
+fn pick_day_files(files: &[&FileMeta], mode: CompactionMode, max_bytes: u64, is_eligible: impl Fn(&FileMeta) -> bool) -> Option<Candidate> {
+    group_by_day(files).into_iter().find_map(|(day, day_files)| {
+        // Two files of a day are not adjacent if a `late/` file lies between them.
+        let runs = day_files.split(|f| f.day.is_none() || !is_eligible(f));
         runs.filter(|run| !run.is_empty()).find_map(|run| {
-            let chosen = match eagerness {
-                Eagerness::WhenItPays | Eagerness::AlsoDaysAtRest { .. } => neighbours_of_a_size(run, FAN_IN, max_bytes)?,
-                Eagerness::UntilEachRowStandsOnce { .. } if run.len() > 1 || run[0].level == 0 => 0..run.len().min(MAX_INPUTS),
-                Eagerness::UntilEachRowStandsOnce { .. } => return None,
+            let candidate = match mode {
+                CompactionMode::Incremental | CompactionMode::IncludeIdleDays { .. } => find_similar_size_run(run, FAN_IN, max_bytes)?,
+                CompactionMode::Full { .. } if run.len() > 1 || run[0].level == 0 => 0..run.len().min(MAX_INPUTS),
+                CompactionMode::Full { .. } => return None,
             };
-            Some((owned(&run[chosen]), Step::Merge(day)))
+            Some((clone_files(&run[candidate]), CompactionAction::Merge(day)))
         })
     })
 }
 
-/// The files of a day at rest become few, and none stays as a flush has packed it; nor does a `late/` one.
-fn at_rest(files: &[&FileMeta], eagerness: Eagerness, max_bytes: u64, can_take: impl Fn(&FileMeta) -> bool) -> Option<Chosen> {
-    let Eagerness::AlsoDaysAtRest { since } = eagerness else { return None };
-    let mut resting = by_day(files).into_iter().filter(|(_, of_day)| of_day.iter().all(|f| f.day.is_none() || f.to <= since));
-    let of_a_day = resting.find_map(|(day, of_day)| {
-        let runs = of_day.split(|f| f.day.is_none() || !can_take(f));
+/// Picks files of an idle day, or an idle `late/` file, so that few files remain and none keeps the
+/// light compression of a flush.
+fn pick_idle(files: &[&FileMeta], mode: CompactionMode, max_bytes: u64, is_eligible: impl Fn(&FileMeta) -> bool) -> Option<Candidate> {
+    let CompactionMode::IncludeIdleDays { since } = mode else { return None };
+    let mut idle_days = group_by_day(files).into_iter().filter(|(_, day_files)| day_files.iter().all(|f| f.day.is_none() || f.to <= since));
+    let day_candidate = idle_days.find_map(|(day, day_files)| {
+        let runs = day_files.split(|f| f.day.is_none() || !is_eligible(f));
         let mut longest_first = runs.flat_map(|run| (1..=run.len().min(MAX_INPUTS)).rev().flat_map(|files| run.windows(files)));
-        longest_first.find(|files| pays_at_rest(files, max_bytes)).map(|files| (owned(files), Step::Merge(day)))
+        longest_first
+            .find(|files| is_worth_idle_compaction(files, max_bytes))
+            .map(|files| (clone_files(files), CompactionAction::Merge(day)))
     });
-    let late = || files.iter().find(|f| f.day.is_none() && f.level == 0 && f.to <= since && can_take(f));
-    of_a_day.or_else(|| late().map(|file| (owned(&[file]), Step::Late(Vec::new()))))
+    let late = || files.iter().find(|f| f.day.is_none() && f.level == 0 && f.to <= since && is_eligible(f));
+    day_candidate.or_else(|| late().map(|file| (clone_files(&[file]), CompactionAction::RewriteLate(Vec::new()))))
 }
 
-/// A large file that is packed richly is rewritten only for at least as much again: late rows may come for ever.
-fn pays_at_rest(files: &[&FileMeta], max_bytes: u64) -> bool {
-    let weighs: u64 = files.iter().map(|f| weight(f)).sum();
-    let fits = weighs <= MAX_ROWS && files.iter().map(|f| f.bytes).sum::<u64>() <= max_bytes;
-    let is_small = files.len() > 1 && class(weighs) == 0;
-    fits && (is_small || files.iter().all(|f| f.level == 0 || weight(f) * 2 <= weighs))
+/// Returns whether compacting these files of an idle day is worthwhile. A large, already compacted
+/// file is rewritten only to add at least as much data again, because late rows may keep arriving
+/// indefinitely.
+fn is_worth_idle_compaction(files: &[&FileMeta], max_bytes: u64) -> bool {
+    let total_weight: u64 = files.iter().map(|f| weight(f)).sum();
+    let fits = total_weight <= MAX_ROWS && files.iter().map(|f| f.bytes).sum::<u64>() <= max_bytes;
+    let is_small = files.len() > 1 && size_class(total_weight) == 0;
+    fits && (is_small || files.iter().all(|f| f.level == 0 || weight(f) * 2 <= total_weight))
 }
 
-/// What it costs to merge a file, in rows of usual size.
+/// Returns the cost of compacting a file, in rows of typical size.
 fn weight(file: &FileMeta) -> u64 {
     file.rows.max(file.bytes / LARGE_ROW_BYTES)
 }
 
-/// A size class: files of one class differ by less than [`FAN_IN`] times.
-fn class(rows: u64) -> u32 {
+/// Returns the size class of a weight. Files in one class differ by less than a factor of
+/// [`FAN_IN`].
+fn size_class(rows: u64) -> u32 {
     const SMALLEST: u64 = 1 << 12;
     (rows / SMALLEST).max(1).ilog(FAN_IN as u64)
 }
 
-/// The first run of neighbours with at least `enough` of one class, in which none outweighs all others, smallest classes
-/// first. Smaller ones between and behind them go along.
-fn neighbours_of_a_size(files: &[&FileMeta], enough: usize, max_bytes: u64) -> Option<Range<usize>> {
-    let largest = files.iter().map(|f| class(weight(f))).max()?;
+/// Finds the first run of adjacent files that has at least `min_files` of one size class and in
+/// which no file outweighs all the others. Smaller classes are tried first. Smaller files between
+/// and after them are included.
+fn find_similar_size_run(files: &[&FileMeta], min_files: usize, max_bytes: u64) -> Option<Range<usize>> {
+    let largest = files.iter().map(|f| size_class(weight(f))).max()?;
     (0..=largest).find_map(|limit| {
         let mut start = 0;
         while start < files.len() {
-            let (mut weighs, mut bytes) = (0, 0);
+            let (mut total_weight, mut bytes) = (0, 0);
             let mut end = start;
-            while let Some(file) = files.get(end).filter(|f| end - start < MAX_INPUTS && class(weight(f)) <= limit) {
-                if weighs + weight(file) > MAX_ROWS || bytes + file.bytes > max_bytes {
+            while let Some(file) = files.get(end).filter(|f| end - start < MAX_INPUTS && size_class(weight(f)) <= limit) {
+                if total_weight + weight(file) > MAX_ROWS || bytes + file.bytes > max_bytes {
                     break;
                 }
-                weighs += weight(file);
+                total_weight += weight(file);
                 bytes += file.bytes;
                 end += 1;
             }
             let heaviest = files[start..end].iter().map(|f| weight(f)).max().unwrap_or(0);
-            let peers = files[start..end].iter().filter(|f| class(weight(f)) == limit).count();
-            // As many as one merge may read are enough in any case: no longer run would ever have more of one class.
-            let are_many = peers >= enough || end - start == MAX_INPUTS;
-            if are_many && heaviest * 2 <= weighs {
+            let same_class = files[start..end].iter().filter(|f| size_class(weight(f)) == limit).count();
+            // A run of the maximum length always qualifies, since it cannot grow to include more
+            // files of the class.
+            let has_enough = same_class >= min_files || end - start == MAX_INPUTS;
+            if has_enough && heaviest * 2 <= total_weight {
                 return Some(start..end);
             }
-            start = match are_many {
-                // Behind the one that outweighs the others there may be enough of them by now.
+            start = match has_enough {
+                // The files after the dominant one may qualify by themselves.
                 true => start + 1,
-                // Only past the run: a shorter run inside it that is worth a merge is one of a smaller class.
+                // Skip the entire run: any qualifying run inside it belongs to a smaller class.
                 false => end.max(start + 1),
             };
         }

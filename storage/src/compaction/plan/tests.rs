@@ -1,51 +1,51 @@
-//! Plans for files that are only described: no row is read.
+//! Picker tests. They use file metadata only and read no rows.
 
 use proptest::prelude::*;
 
 use super::*;
 use crate::manifest::tests::file;
 
-fn sized(name: &str, day: i32, span: std::ops::RangeInclusive<u64>, rows: u64) -> FileMeta {
-    FileMeta { rows, ..file(name, day, span) }
+fn sized(name: &str, day: i32, log_range: std::ops::RangeInclusive<u64>, rows: u64) -> FileMeta {
+    FileMeta { rows, ..file(name, day, log_range) }
 }
 
-fn late_file(name: &str, days: &[i32], span: std::ops::RangeInclusive<u64>, rows: u64) -> FileMeta {
+fn late_file(name: &str, days: &[i32], log_range: std::ops::RangeInclusive<u64>, rows: u64) -> FileMeta {
     FileMeta {
         rows,
         day: None,
         days: Some(days.to_vec()),
         path: format!("parquet/default/phone/late/{name}.parquet"),
-        ..file(name, 0, span)
+        ..file(name, 0, log_range)
     }
 }
 
-const EAGER: Eagerness = Eagerness::UntilEachRowStandsOnce { upto: LogIndex(u64::MAX) };
+const FULL: CompactionMode = CompactionMode::Full { up_to: LogIndex(u64::MAX) };
 
-fn next(files: &[FileMeta], eagerness: Eagerness) -> Option<(Vec<u64>, Step)> {
-    let plan = plan(files, &BTreeMap::new(), &HashRange::default(), None, eagerness, &Obstacles::default())?;
-    Some((plan.inputs.iter().map(|f| f.from.0).collect(), plan.step))
+fn next_compaction(files: &[FileMeta], mode: CompactionMode) -> Option<(Vec<u64>, CompactionAction)> {
+    let plan = pick_compaction(files, &BTreeMap::new(), &HashRange::default(), None, mode, &CompactionConstraints::default())?;
+    Some((plan.inputs.iter().map(|f| f.from.0).collect(), plan.action))
 }
 
-/// Files of one day, in order of writes, by their rows.
-fn day_of(rows: &[u64]) -> Vec<FileMeta> {
+/// Returns files of one day with the given row counts, in write order.
+fn day_files(rows: &[u64]) -> Vec<FileMeta> {
     rows.iter().enumerate().map(|(i, &rows)| sized(&format!("f{i}"), 1, i as u64 * 10..=i as u64 * 10 + 9, rows)).collect()
 }
 
 const M: u64 = 1 << 20;
 
 #[test]
-fn files_are_merged_when_enough_of_a_size_stand_together() {
+fn enough_adjacent_files_of_similar_size_are_compacted() {
     let cases: [(&[u64], Option<&[u64]>); 8] = [
         (&[M; 5], None),
         (&[M; 6], Some(&[0, 10, 20, 30, 40, 50])),
         // A large old file is not rewritten for six small new ones.
         (&[40 * M, M, M, M, M, M, M], Some(&[10, 20, 30, 40, 50, 60])),
         (&[40 * M, M, M, M, M, M], None),
-        // A small one between large ones goes along.
+        // A small file between large ones is included.
         (&[M, M, M, 5, M, M, M], Some(&[0, 10, 20, 30, 40, 50, 60])),
-        // One that outweighs the others waits until they have grown.
+        // A file that outweighs the others waits until they have grown.
         (&[5, 5, 5, 4_000, 5, 5], None),
-        // Files that are large enough are left alone.
+        // Files that are already large enough are not compacted.
         (&[MAX_ROWS / 4; 6], None),
         (
             &[100; 40],
@@ -56,259 +56,289 @@ fn files_are_merged_when_enough_of_a_size_stand_together() {
         ),
     ];
     for (rows, expected) in cases {
-        let expected = expected.map(|from| (from.to_vec(), Step::Merge(1)));
-        assert_eq!(next(&day_of(rows), Eagerness::WhenItPays), expected, "{rows:?}");
+        let expected = expected.map(|from| (from.to_vec(), CompactionAction::Merge(1)));
+        assert_eq!(next_compaction(&day_files(rows), CompactionMode::Incremental), expected, "{rows:?}");
     }
 }
 
 #[test]
-fn a_day_at_rest_is_packed_richly_and_not_rewritten_for_each_late_row() {
-    let rests = |since| Eagerness::AlsoDaysAtRest { since: LogIndex(since) };
-    assert_eq!(next(&day_of(&[M; 3]), rests(28)), None);
-    assert_eq!(next(&day_of(&[M; 3]), rests(29)), Some((vec![0, 10, 20], Step::Merge(1))));
-    assert_eq!(next(&[late_file("l", &[1, 2], 0..=9, 5)], rests(9)), Some((vec![0], Step::Late(vec![]))));
+fn idle_day_is_recompressed_but_not_rewritten_for_each_late_row() {
+    let idle_since = |since| CompactionMode::IncludeIdleDays { since: LogIndex(since) };
+    assert_eq!(next_compaction(&day_files(&[M; 3]), idle_since(28)), None);
+    assert_eq!(next_compaction(&day_files(&[M; 3]), idle_since(29)), Some((vec![0, 10, 20], CompactionAction::Merge(1))));
+    assert_eq!(
+        next_compaction(&[late_file("l", &[1, 2], 0..=9, 5)], idle_since(9)),
+        Some((vec![0], CompactionAction::RewriteLate(vec![])))
+    );
     let (mut live, mut rewritten) = (Vec::new(), 0);
-    for flushed in day_of(&[&[M][..], &[3; 200]].concat()) {
-        let eagerness = rests(flushed.to.0);
+    for flushed in day_files(&[&[M][..], &[3; 200]].concat()) {
+        let mode = idle_since(flushed.to.0);
         live.push(flushed);
-        while let Some(plan) = plan(&live, &BTreeMap::new(), &HashRange::default(), None, eagerness, &Obstacles::default()) {
+        while let Some(plan) =
+            pick_compaction(&live, &BTreeMap::new(), &HashRange::default(), None, mode, &CompactionConstraints::default())
+        {
             rewritten += plan.inputs.iter().map(|f| f.rows).sum::<u64>();
             assert!(rewritten < 2 * M);
             live.retain(|f| !plan.inputs.contains(f));
-            live.extend(outputs(&plan, rewritten as usize));
+            live.extend(simulate_outputs(&plan, rewritten as usize));
         }
         assert!(live.len() <= 2 && live.iter().all(|f| f.level > 0), "{live:?}");
     }
 }
 
 #[test]
-fn a_full_compaction_ends_with_one_rich_file_a_day() {
-    assert_eq!(next(&day_of(&[5, 1_000_000]), EAGER), Some((vec![0, 10], Step::Merge(1))));
-    // A single flushed file is packed richly, once.
-    assert_eq!(next(&day_of(&[5]), EAGER), Some((vec![0], Step::Merge(1))));
-    let rich = FileMeta { level: 1, ..file("a", 1, 0..=9) };
-    assert_eq!(next(std::slice::from_ref(&rich), EAGER), None);
+fn full_compaction_leaves_one_compacted_file_per_day() {
+    assert_eq!(next_compaction(&day_files(&[5, 1_000_000]), FULL), Some((vec![0, 10], CompactionAction::Merge(1))));
+    // A single flushed file is recompressed exactly once.
+    assert_eq!(next_compaction(&day_files(&[5]), FULL), Some((vec![0], CompactionAction::Merge(1))));
+    let compacted = FileMeta { level: 1, ..file("a", 1, 0..=9) };
+    assert_eq!(next_compaction(std::slice::from_ref(&compacted), FULL), None);
     let other_day = FileMeta { level: 1, ..file("b", 2, 0..=9) };
-    assert_eq!(next(&[rich, other_day], EAGER), None);
+    assert_eq!(next_compaction(&[compacted, other_day], FULL), None);
 }
 
 #[test]
-fn a_full_compaction_leaves_alone_what_was_flushed_since() {
-    let upto = |to| Eagerness::UntilEachRowStandsOnce { upto: LogIndex(to) };
-    let files = day_of(&[5, 5, 5]);
-    assert_eq!(next(&files, upto(19)), Some((vec![0, 10], Step::Merge(1))));
+fn full_compaction_ignores_files_flushed_after_the_request() {
+    let full_up_to = |to| CompactionMode::Full { up_to: LogIndex(to) };
+    let files = day_files(&[5, 5, 5]);
+    assert_eq!(next_compaction(&files, full_up_to(19)), Some((vec![0, 10], CompactionAction::Merge(1))));
     let merged = FileMeta { level: 1, ..sized("m", 1, 0..=19, 10) };
-    assert_eq!(next(&[merged, files[2].clone()], upto(19)), None);
+    assert_eq!(next_compaction(&[merged, files[2].clone()], full_up_to(19)), None);
     let late: Vec<FileMeta> = (0..3).map(|i| late_file(&format!("l{i}"), &[1, 2], i * 10..=i * 10 + 9, 100)).collect();
-    assert_eq!(next(&late, upto(19)), Some((vec![0, 10], Step::Late(vec![]))));
-    // Another leader has merged across that entry: the rows before it must not get behind that file.
+    assert_eq!(next_compaction(&late, full_up_to(19)), Some((vec![0, 10], CompactionAction::RewriteLate(vec![]))));
+    // Another leader has compacted across the index limit. Earlier rows must not end up ordered
+    // after that file.
     let (own, late) = (file("own", 1, 15..=40), [late_file("a", &[1, 2], 0..=9, 100), late_file("b", &[3, 4], 20..=29, 100)]);
-    assert_eq!(next(&[late[0].clone(), late[1].clone(), own], upto(30)), Some((vec![0], Step::Late(vec![1]))));
+    assert_eq!(
+        next_compaction(&[late[0].clone(), late[1].clone(), own], full_up_to(30)),
+        Some((vec![0], CompactionAction::RewriteLate(vec![1])))
+    );
 }
 
 #[test]
-fn late_files_are_merged_and_only_days_with_a_file_between_are_cut_off() {
+fn late_files_are_compacted_and_only_interleaved_days_are_split_off() {
     let many: Vec<i32> = (0..100).collect();
     let small: Vec<FileMeta> = (0..6).map(|i| late_file(&format!("l{i}"), &many, i * 10..=i * 10 + 9, 100)).collect();
-    let pays = Eagerness::WhenItPays;
-    assert_eq!(next(&small[..5], pays), None);
-    assert_eq!(next(&small, pays), Some((vec![0, 10, 20, 30, 40, 50], Step::Late(vec![]))));
-    // Merged with it, the late rows of day 3 would lose their place.
+    let incremental = CompactionMode::Incremental;
+    assert_eq!(next_compaction(&small[..5], incremental), None);
+    assert_eq!(next_compaction(&small, incremental), Some((vec![0, 10, 20, 30, 40, 50], CompactionAction::RewriteLate(vec![]))));
+    // Compacting across this file would reorder the late rows of day 3.
     let mut between = small.clone();
     between.push(file("own", 3, 25..=25));
-    assert_eq!(next(&between, pays), Some((vec![0], Step::Late(vec![3]))));
-    // All is asked for: they are merged first, then the last one gives up what other files have too.
-    assert_eq!(next(&small, EAGER), Some((vec![0, 10, 20, 30, 40, 50], Step::Late(vec![]))));
-    assert_eq!(next(&small[..1], EAGER), Some((vec![0], Step::Late(vec![]))));
+    assert_eq!(next_compaction(&between, incremental), Some((vec![0], CompactionAction::RewriteLate(vec![3]))));
+    // In a full compaction they are merged first; then the days that have their own files are split
+    // off.
+    assert_eq!(next_compaction(&small, FULL), Some((vec![0, 10, 20, 30, 40, 50], CompactionAction::RewriteLate(vec![]))));
+    assert_eq!(next_compaction(&small[..1], FULL), Some((vec![0], CompactionAction::RewriteLate(vec![]))));
     let merged = FileMeta { level: 1, ..late_file("m", &many, 0..=59, 600) };
-    assert_eq!(next(std::slice::from_ref(&merged), EAGER), None);
-    assert_eq!(next(&[merged, file("own", 3, 70..=79)], EAGER), Some((vec![0], Step::Late(vec![3]))));
-    let of_few_days = late_file("f", &many[..FEW_DAYS], 0..=9, 100);
-    assert_eq!(next(&[of_few_days], EAGER), Some((vec![0], Step::Late(many[..FEW_DAYS].to_vec()))));
+    assert_eq!(next_compaction(std::slice::from_ref(&merged), FULL), None);
+    assert_eq!(next_compaction(&[merged, file("own", 3, 70..=79)], FULL), Some((vec![0], CompactionAction::RewriteLate(vec![3]))));
+    let with_few_days = late_file("f", &many[..MAX_DAYS_TO_SPLIT], 0..=9, 100);
+    assert_eq!(next_compaction(&[with_few_days], FULL), Some((vec![0], CompactionAction::RewriteLate(many[..MAX_DAYS_TO_SPLIT].to_vec()))));
 }
 
 #[test]
-fn a_day_with_enough_late_rows_gets_a_file() {
-    /// Rows by day, days that are cut off anyway; then days with a file, and days that share one.
+fn day_with_enough_late_rows_gets_its_own_file() {
+    /// Rows per day and days forced into separate files; then the expected days with their own file
+    /// and days that share one.
     type Case = (&'static [(i32, u64)], &'static [i32], &'static [i32], &'static [i32]);
     let cases: [Case; 5] = [
         (&[(1, 5), (2, 5), (3, 5)], &[], &[], &[1, 2, 3]),
-        (&[(1, 5), (2, OWN_FILE_ROWS), (3, 5)], &[], &[2], &[1, 3]),
-        (&[(1, 5), (2, OWN_FILE_ROWS), (3, 5), (4, 5)], &[3], &[2, 3], &[1, 4]),
+        (&[(1, 5), (2, MIN_OWN_FILE_ROWS), (3, 5)], &[], &[2], &[1, 3]),
+        (&[(1, 5), (2, MIN_OWN_FILE_ROWS), (3, 5), (4, 5)], &[3], &[2, 3], &[1, 4]),
         (&[(1, 5), (2, 5)], &[2], &[1, 2], &[]),
         (&[], &[2], &[], &[]),
     ];
-    for (rows, apart, own, shared) in cases {
-        assert_eq!(sift(&rows.iter().copied().collect(), apart), (own.to_vec(), shared.to_vec()), "{rows:?}");
+    for (rows, separate_days, own, shared) in cases {
+        assert_eq!(partition_late_days(&rows.iter().copied().collect(), separate_days), (own.to_vec(), shared.to_vec()), "{rows:?}");
     }
 }
 
 #[test]
-fn a_late_file_between_keeps_a_days_files_apart() {
-    let mut files = day_of(&[M; 8]);
+fn day_is_not_compacted_across_a_late_file() {
+    let mut files = day_files(&[M; 8]);
     files[3] = late_file("l", &[0, 1], 30..=39, 10);
-    assert_eq!(next(&files, Eagerness::WhenItPays), None);
+    assert_eq!(next_compaction(&files, CompactionMode::Incremental), None);
     files[3] = late_file("l", &[0, 2], 30..=39, 10);
-    assert_eq!(next(&files, Eagerness::WhenItPays), Some((vec![0, 10, 20, 40, 50, 60, 70], Step::Merge(1))));
+    assert_eq!(next_compaction(&files, CompactionMode::Incremental), Some((vec![0, 10, 20, 40, 50, 60, 70], CompactionAction::Merge(1))));
 }
 
 #[test]
-fn a_late_file_of_unknown_days_is_rewritten_first_and_no_day_is_merged_across_it() {
-    let mut files = day_of(&[M; 8]);
+fn late_file_with_unknown_days_is_rewritten_first_and_never_spanned() {
+    let mut files = day_files(&[M; 8]);
     files[3] = FileMeta { days: None, min_time: 0, max_time: 3 * Timestamp::DAY, ..late_file("l", &[], 30..=39, 10) };
-    assert_eq!(next(&files, Eagerness::WhenItPays), Some((vec![30], Step::Late(Vec::new()))));
-    let damaged = Obstacles { damaged: BTreeSet::from([files[3].path.clone()]), ..Obstacles::default() };
-    assert_eq!(plan(&files, &BTreeMap::new(), &HashRange::default(), None, Eagerness::WhenItPays, &damaged), None);
+    assert_eq!(next_compaction(&files, CompactionMode::Incremental), Some((vec![30], CompactionAction::RewriteLate(Vec::new()))));
+    let corrupt = CompactionConstraints { corrupt_files: BTreeSet::from([files[3].path.clone()]), ..CompactionConstraints::default() };
+    assert_eq!(pick_compaction(&files, &BTreeMap::new(), &HashRange::default(), None, CompactionMode::Incremental, &corrupt), None);
 }
 
 #[test]
-fn a_merge_that_would_not_fit_keeps_no_smaller_one_waiting() {
-    let of_day = |day: i32, bytes: u64| day_of(&[M; 6]).into_iter().map(move |file| FileMeta { day: Some(day), bytes, ..file });
-    let files: Vec<FileMeta> = of_day(1, 100).chain(of_day(2, 10)).collect();
-    let step = |room| {
-        let obstacles = Obstacles { room, ..Obstacles::default() };
-        Some(plan(&files, &BTreeMap::new(), &HashRange::default(), None, Eagerness::WhenItPays, &obstacles)?.step)
+fn oversized_compaction_does_not_block_a_smaller_one() {
+    let for_day = |day: i32, bytes: u64| day_files(&[M; 6]).into_iter().map(move |file| FileMeta { day: Some(day), bytes, ..file });
+    let files: Vec<FileMeta> = for_day(1, 100).chain(for_day(2, 10)).collect();
+    let action = |max_input_bytes| {
+        let constraints = CompactionConstraints { max_input_bytes, ..CompactionConstraints::default() };
+        Some(pick_compaction(&files, &BTreeMap::new(), &HashRange::default(), None, CompactionMode::Incremental, &constraints)?.action)
     };
-    assert_eq!([600, 599, 60, 59].map(step), [Some(Step::Merge(1)), Some(Step::Merge(2)), Some(Step::Merge(2)), None]);
+    assert_eq!(
+        [600, 599, 60, 59].map(action),
+        [Some(CompactionAction::Merge(1)), Some(CompactionAction::Merge(2)), Some(CompactionAction::Merge(2)), None]
+    );
 }
 
 #[test]
-fn a_damaged_file_is_not_read_and_keeps_its_neighbours_apart() {
-    let next = |files: &[FileMeta], damaged: &FileMeta| {
-        let damaged = Obstacles { damaged: BTreeSet::from([damaged.path.clone()]), ..Obstacles::default() };
-        let plan = plan(files, &BTreeMap::new(), &HashRange::default(), None, Eagerness::WhenItPays, &damaged)?;
-        Some((plan.inputs.iter().map(|f| f.from.0).collect::<Vec<_>>(), plan.step))
+fn corrupt_file_is_neither_read_nor_spanned() {
+    let next_compaction = |files: &[FileMeta], corrupt: &FileMeta| {
+        let corrupt = CompactionConstraints { corrupt_files: BTreeSet::from([corrupt.path.clone()]), ..CompactionConstraints::default() };
+        let plan = pick_compaction(files, &BTreeMap::new(), &HashRange::default(), None, CompactionMode::Incremental, &corrupt)?;
+        Some((plan.inputs.iter().map(|f| f.from.0).collect::<Vec<_>>(), plan.action))
     };
-    let files = day_of(&[M; 9]);
-    assert_eq!(next(&files, &files[3]), None);
-    assert_eq!(next(&files, &files[2]), Some((vec![30, 40, 50, 60, 70, 80], Step::Merge(1))));
+    let files = day_files(&[M; 9]);
+    assert_eq!(next_compaction(&files, &files[3]), None);
+    assert_eq!(next_compaction(&files, &files[2]), Some((vec![30, 40, 50, 60, 70, 80], CompactionAction::Merge(1))));
     let late: Vec<FileMeta> = (0..7).map(|i| late_file(&format!("l{i}"), &[0, 1], i * 10..=i * 10 + 9, 10)).collect();
-    assert_eq!(next(&late, &late[0]), Some((vec![10, 20, 30, 40, 50, 60], Step::Late(vec![]))));
-    assert_eq!(next(&late, &late[3]), None);
+    assert_eq!(next_compaction(&late, &late[0]), Some((vec![10, 20, 30, 40, 50, 60], CompactionAction::RewriteLate(vec![]))));
+    assert_eq!(next_compaction(&late, &late[3]), None);
 }
 
 #[test]
-fn expired_files_go_first_and_only_those_of_their_database() {
+fn expired_files_are_picked_first_by_their_database_cutoff() {
     let files = [file("a", 1, 0..=9), file("b", 3, 10..=19)];
     let cutoffs = |database: u32| BTreeMap::from([(database, 2 * Timestamp::DAY)]);
-    let plan_with = |cutoffs| plan(&files, &cutoffs, &HashRange::default(), None, Eagerness::WhenItPays, &Obstacles::default());
+    let plan_with = |cutoffs| {
+        pick_compaction(&files, &cutoffs, &HashRange::default(), None, CompactionMode::Incremental, &CompactionConstraints::default())
+    };
     assert_eq!(plan_with(cutoffs(2)), None);
     let expired = plan_with(cutoffs(1)).unwrap();
-    assert_eq!((expired.step, expired.inputs), (Step::Expire, vec![files[0].clone()]));
+    assert_eq!((expired.action, expired.inputs), (CompactionAction::Expire, vec![files[0].clone()]));
 }
 
 #[test]
-fn a_late_file_is_rewritten_once_rows_of_it_are_a_day_overdue() {
+fn late_file_is_rewritten_once_its_rows_have_been_expired_for_a_day() {
     let files = [FileMeta { min_time: Timestamp::DAY, max_time: 900 * Timestamp::DAY, ..late_file("a", &[1, 900], 0..=9, 2) }];
-    let step = |cutoff| {
+    let action = |cutoff| {
         let cutoffs = BTreeMap::from([(files[0].database.0, cutoff)]);
-        plan(&files, &cutoffs, &HashRange::default(), None, Eagerness::WhenItPays, &Obstacles::default()).map(|plan| plan.step)
+        pick_compaction(&files, &cutoffs, &HashRange::default(), None, CompactionMode::Incremental, &CompactionConstraints::default())
+            .map(|plan| plan.action)
     };
-    assert_eq!([i64::MIN, 2 * Timestamp::DAY, 2 * Timestamp::DAY + 1].map(step), [None, None, Some(Step::Late(Vec::new()))]);
+    assert_eq!(
+        [i64::MIN, 2 * Timestamp::DAY, 2 * Timestamp::DAY + 1].map(action),
+        [None, None, Some(CompactionAction::RewriteLate(Vec::new()))]
+    );
 }
 
 #[test]
-fn files_of_large_rows_weigh_what_their_bytes_do() {
-    let of = |rows: u64, bytes: &[u64]| -> Vec<FileMeta> {
-        let files = day_of(&vec![rows; bytes.len()]);
+fn files_with_large_rows_are_weighted_by_bytes() {
+    let files_with_sizes = |rows: u64, bytes: &[u64]| -> Vec<FileMeta> {
+        let files = day_files(&vec![rows; bytes.len()]);
         files.into_iter().zip(bytes).map(|(file, &bytes)| FileMeta { bytes, ..file }).collect()
     };
-    let next = |files: &[FileMeta]| next(files, Eagerness::WhenItPays).map(|(inputs, _)| inputs.len());
+    let next_compaction = |files: &[FileMeta]| next_compaction(files, CompactionMode::Incremental).map(|(inputs, _)| inputs.len());
     const G: u64 = 1 << 30;
-    // A few large rows stand in a file of some GiB: it is not rewritten for small ones.
-    assert_eq!(next(&of(1_000, &[G, 9_000, 9_000, 9_000, 9_000, 9_000])), None);
-    assert_eq!(next(&of(1_000, &[G; 6])), Some(6));
-    // What one merge would have to write twice has an end.
-    assert_eq!(next(&of(1_000, &[G; 40])), Some(32));
-    assert_eq!(next(&of(1_000, &[5 * G; 20])), Some(6));
-    assert_eq!(next(&of(1_000, &[7 * G; 20])), None);
+    // A file of a few GiB with a few large rows is not rewritten for small files.
+    assert_eq!(next_compaction(&files_with_sizes(1_000, &[G, 9_000, 9_000, 9_000, 9_000, 9_000])), None);
+    assert_eq!(next_compaction(&files_with_sizes(1_000, &[G; 6])), Some(6));
+    // The input size of one compaction is limited.
+    assert_eq!(next_compaction(&files_with_sizes(1_000, &[G; 40])), Some(32));
+    assert_eq!(next_compaction(&files_with_sizes(1_000, &[5 * G; 20])), Some(6));
+    assert_eq!(next_compaction(&files_with_sizes(1_000, &[7 * G; 20])), None);
 }
 
 #[test]
-fn only_the_asked_table_is_looked_at() {
-    let files = day_of(&[M; 6]);
-    let of =
-        |table| plan(&files, &BTreeMap::new(), &HashRange::default(), Some(TableId(table)), Eagerness::WhenItPays, &Obstacles::default());
-    assert!(of(1).is_some());
-    assert!(of(2).is_none());
+fn only_the_requested_table_is_considered() {
+    let files = day_files(&[M; 6]);
+    let plan_for_table = |table| {
+        pick_compaction(
+            &files,
+            &BTreeMap::new(),
+            &HashRange::default(),
+            Some(TableId(table)),
+            CompactionMode::Incremental,
+            &CompactionConstraints::default(),
+        )
+    };
+    assert!(plan_for_table(1).is_some());
+    assert!(plan_for_table(2).is_none());
 }
 
-/// The outputs that a plan would give, without any rows: each day has as many of a file as the others.
-fn outputs(plan: &Plan, number: usize) -> Vec<FileMeta> {
-    let (from, to) = plan.span();
+/// Simulates the outputs of a plan, assuming that each file's rows are spread evenly over its days.
+fn simulate_outputs(plan: &CompactionPlan, id: usize) -> Vec<FileMeta> {
+    let (from, to) = plan.log_range();
     let mut rows: BTreeMap<i32, u64> = BTreeMap::new();
     for file in &plan.inputs {
         file.days().iter().for_each(|&day| *rows.entry(day).or_default() += file.rows.div_ceil(file.days().len() as u64));
     }
-    let of_day = |day: i32| FileMeta { level: plan.level(), ..sized(&format!("o{number}-{day}"), day, from.0..=to.0, rows[&day]) };
-    match &plan.step {
-        Step::Expire => Vec::new(),
-        Step::Merge(day) => vec![of_day(*day)],
-        Step::Late(apart) => {
-            let (own, shared) = sift(&rows, apart);
+    let for_day = |day: i32| FileMeta { level: plan.level(), ..sized(&format!("o{id}-{day}"), day, from.0..=to.0, rows[&day]) };
+    match &plan.action {
+        CompactionAction::Expire => Vec::new(),
+        CompactionAction::Merge(day) => vec![for_day(*day)],
+        CompactionAction::RewriteLate(separate_days) => {
+            let (own, shared) = partition_late_days(&rows, separate_days);
             let late_rows = shared.iter().map(|day| rows[day]).sum();
-            let late = FileMeta { level: plan.level(), ..late_file(&format!("o{number}"), &shared, from.0..=to.0, late_rows) };
-            own.into_iter().map(of_day).chain((!shared.is_empty()).then_some(late)).collect()
+            let late = FileMeta { level: plan.level(), ..late_file(&format!("o{id}"), &shared, from.0..=to.0, late_rows) };
+            own.into_iter().map(for_day).chain((!shared.is_empty()).then_some(late)).collect()
         }
     }
 }
 
 #[test]
-fn rows_of_very_many_days_do_not_become_as_many_files() {
+fn rows_spread_over_many_days_do_not_create_a_file_per_day() {
     const FLUSHES: i32 = 12;
-    for eagerness in [Eagerness::WhenItPays, EAGER] {
+    for mode in [CompactionMode::Incremental, FULL] {
         let (mut live, mut written): (Vec<FileMeta>, usize) = (Vec::new(), 0);
         for i in 0..FLUSHES {
-            // The newest day is another one each time: it always gets a file.
-            let (span, newest) = (i as u64 * 10..=i as u64 * 10 + 9, 20_000 - i);
-            live.push(sized(&format!("f{i}"), newest, span.clone(), 1));
-            live.push(late_file(&format!("f{i}"), &(0..newest).collect::<Vec<_>>(), span, newest as u64));
+            // The newest day differs for each flush, and always gets its own file.
+            let (log_range, newest) = (i as u64 * 10..=i as u64 * 10 + 9, 20_000 - i);
+            live.push(sized(&format!("f{i}"), newest, log_range.clone(), 1));
+            live.push(late_file(&format!("f{i}"), &(0..newest).collect::<Vec<_>>(), log_range, newest as u64));
         }
-        while let Some(plan) = plan(&live, &BTreeMap::new(), &HashRange::default(), None, eagerness, &Obstacles::default()) {
-            let new = outputs(&plan, written);
+        while let Some(plan) =
+            pick_compaction(&live, &BTreeMap::new(), &HashRange::default(), None, mode, &CompactionConstraints::default())
+        {
+            let new = simulate_outputs(&plan, written);
             written += new.len();
             assert!(written < 200, "{written} files");
             live.retain(|f| plan.inputs.iter().all(|input| input.path != f.path));
             live.extend(new);
         }
-        if eagerness == EAGER {
+        if mode == FULL {
             assert_eq!(live.len(), FLUSHES as usize + 1);
         }
     }
 }
 
-/// What one flush brings: a file for some days, a late file for others.
+/// Generates the outputs of one flush: a file for each of some days, and a `late/` file for others.
 fn any_flush() -> impl Strategy<Value = (BTreeMap<i32, u64>, BTreeSet<i32>, u64)> {
     (prop::collection::btree_map(0..4i32, 1..3 * M, 0..3), prop::collection::btree_set(0..5i32, 0..4), 1..200_000u64)
 }
 
 proptest! {
     #[test]
-    fn every_plan_keeps_the_order_of_writes(flushes in prop::collection::vec(any_flush(), 1..40), full_at_end: bool, rest in 0..400u64) {
+    fn every_plan_preserves_write_order(flushes in prop::collection::vec(any_flush(), 1..40), full_at_end: bool, idle_window in 0..400u64) {
         let mut live: Vec<FileMeta> = Vec::new();
-        let mut number = 0;
+        let mut id = 0;
         for (i, (own, late, late_rows)) in flushes.iter().enumerate() {
-            let span = i as u64 * 10..=i as u64 * 10 + 9;
-            live.extend(own.iter().map(|(&day, &rows)| sized(&format!("f{i}"), day, span.clone(), rows)));
+            let log_range = i as u64 * 10..=i as u64 * 10 + 9;
+            live.extend(own.iter().map(|(&day, &rows)| sized(&format!("f{i}"), day, log_range.clone(), rows)));
             let late: Vec<i32> = late.iter().copied().filter(|day| !own.contains_key(day)).collect();
             if late.len() > 1 {
-                live.push(late_file(&format!("f{i}"), &late, span, *late_rows));
+                live.push(late_file(&format!("f{i}"), &late, log_range, *late_rows));
             }
             let last = i + 1 == flushes.len();
-            let since = LogIndex((i as u64 * 10).saturating_sub(rest));
-            let eagerness = if last && full_at_end { EAGER } else { Eagerness::AlsoDaysAtRest { since } };
+            let since = LogIndex((i as u64 * 10).saturating_sub(idle_window));
+            let mode = if last && full_at_end { FULL } else { CompactionMode::IncludeIdleDays { since } };
             let mut steps = 0;
-            while let Some(plan) = plan(&live, &BTreeMap::new(), &HashRange::default(), None, eagerness, &Obstacles::default()) {
+            while let Some(plan) = pick_compaction(&live, &BTreeMap::new(), &HashRange::default(), None, mode, &CompactionConstraints::default()) {
                 steps += 1;
-                prop_assert!(steps < 1_000, "planning comes to an end");
-                number += 1;
-                let new = outputs(&plan, number);
+                prop_assert!(steps < 1_000, "compaction terminates");
+                id += 1;
+                let new = simulate_outputs(&plan, id);
                 live.retain(|f| plan.inputs.iter().all(|input| input.path != f.path));
                 live.extend(new);
                 for day in 0..5 {
-                    let mut spans: Vec<_> = live.iter().filter(|f| f.days().contains(&day)).map(|f| (f.from, f.to)).collect();
-                    spans.sort();
-                    prop_assert!(spans.windows(2).all(|w| w[0].1 < w[1].0), "day {}: {:?} after {:?}", day, spans, plan.step);
+                    let mut log_ranges: Vec<_> = live.iter().filter(|f| f.days().contains(&day)).map(|f| (f.from, f.to)).collect();
+                    log_ranges.sort();
+                    prop_assert!(log_ranges.windows(2).all(|w| w[0].1 < w[1].0), "day {}: {:?} after {:?}", day, log_ranges, plan.action);
                 }
             }
             if last && full_at_end {
@@ -321,7 +351,7 @@ proptest! {
     }
 
     #[test]
-    fn files_of_a_table_with_few_rows_do_not_pile_up(
+    fn file_count_of_a_small_table_stays_bounded(
         few in 1..4_000u64,
         many in 20_000..100_000u64,
         many_every in 2usize..40,
@@ -331,8 +361,8 @@ proptest! {
         for i in 0..flushes {
             let rows = if i % many_every == 0 { many } else { few };
             live.push(sized(&format!("f{i}"), 1, i as u64 * 10..=i as u64 * 10 + 9, rows));
-            while let Some(plan) = plan(&live, &BTreeMap::new(), &HashRange::default(), None, Eagerness::WhenItPays, &Obstacles::default()) {
-                let new = outputs(&plan, i);
+            while let Some(plan) = pick_compaction(&live, &BTreeMap::new(), &HashRange::default(), None, CompactionMode::Incremental, &CompactionConstraints::default()) {
+                let new = simulate_outputs(&plan, i);
                 live.retain(|f| plan.inputs.iter().all(|input| input.path != f.path));
                 live.extend(new);
             }
@@ -341,15 +371,15 @@ proptest! {
     }
 
     #[test]
-    fn a_row_is_rewritten_twice_at_most_in_a_busy_day(flushes in 1usize..200) {
+    fn row_of_a_busy_day_is_rewritten_at_most_twice(flushes in 1usize..200) {
         let mut live: Vec<FileMeta> = Vec::new();
         let (mut written, mut rewritten) = (0, 0);
         for i in 0..flushes {
             live.push(sized(&format!("f{i}"), 1, i as u64 * 10..=i as u64 * 10 + 9, M));
             written += M;
-            while let Some(plan) = plan(&live, &BTreeMap::new(), &HashRange::default(), None, Eagerness::WhenItPays, &Obstacles::default()) {
+            while let Some(plan) = pick_compaction(&live, &BTreeMap::new(), &HashRange::default(), None, CompactionMode::Incremental, &CompactionConstraints::default()) {
                 rewritten += plan.inputs.iter().map(|f| f.rows).sum::<u64>();
-                let new = outputs(&plan, i);
+                let new = simulate_outputs(&plan, i);
                 live.retain(|f| plan.inputs.iter().all(|input| input.path != f.path));
                 live.extend(new);
             }

@@ -1,4 +1,4 @@
-//! The values of sorted rows, batch by batch.
+//! Materializes sorted memtable rows as Arrow record batches.
 
 use std::cell::OnceCell;
 use std::sync::Arc;
@@ -13,115 +13,117 @@ use arrow::datatypes::{ArrowPrimitiveType, Float64Type, Int64Type, SchemaRef, UI
 use model::point::KeyTags;
 use model::{ColumnKind, ColumnType, FieldColumn, Values};
 
-use super::Sorted;
-use super::picked::Picked;
+use super::SortedRows;
+use super::picked::RowSelection;
 use crate::Result;
-use crate::batch_bytes::batch_rows;
+use crate::batch_bytes::rows_per_batch;
 use crate::memtable::chunk::RowAddress;
 use crate::memtable::series;
-use crate::scan::{Rows, ScanColumn, ScanRequest, schema_of};
+use crate::scan::{BatchIter, ScanColumn, ScanRequest, projected_schema};
 
-impl Sorted {
-    /// The request's columns of the rows.
-    pub(crate) fn read(self, request: &ScanRequest) -> Rows {
-        let schema = schema_of(&request.table, &request.projection);
-        let columns: Vec<Source> = request.projection.iter().map(|c| self.column(request, *c)).collect();
+impl SortedRows {
+    /// Returns the rows as record batches with the request's projection.
+    pub(crate) fn read(self, request: &ScanRequest) -> BatchIter {
+        let schema = projected_schema(&request.table, &request.projection);
+        let columns: Vec<ColumnSource> = request.projection.iter().map(|c| self.column(request, *c)).collect();
         let mut tags: Vec<u16> =
-            columns.iter().filter_map(|c| if let Source::Tag(position) = c { Some(*position) } else { None }).collect();
+            columns.iter().filter_map(|c| if let ColumnSource::Tag(position) = c { Some(*position) } else { None }).collect();
         tags.sort_unstable();
         tags.dedup();
-        // A tag that a row lacks takes nothing here, and a view of its own in a batch.
+        // An absent tag takes no space in the memtable, but takes a string view in a record batch.
         let row_bytes = self.table.bytes / self.table.rows.max(1) + tags.len() * size_of::<u128>();
-        let batch_rows = batch_rows(row_bytes as u64, request.batch_rows);
-        Box::new(SortedRows { sorted: self, schema, columns, tags, batch_rows, at: 0, run: 0 })
+        let batch_rows = rows_per_batch(row_bytes as u64, request.batch_rows);
+        Box::new(SortedBatchIter { sorted: self, schema, columns, tags, batch_rows, position: 0, run: 0 })
     }
 
-    fn column(&self, request: &ScanRequest, column: ScanColumn) -> Source {
-        let ScanColumn::Column(id) = column else { return Source::Time };
-        match request.table.column_by_id(id).expect("a request names columns of its own table").kind {
-            ColumnKind::Field(kind) => Source::Field(self.table.chunks.iter().map(|chunk| chunk.place_of(id)).collect(), kind),
-            ColumnKind::Tag { position } => Source::Tag(position),
+    fn column(&self, request: &ScanRequest, column: ScanColumn) -> ColumnSource {
+        let ScanColumn::Column(id) = column else { return ColumnSource::Time };
+        match request.table.column_by_id(id).expect("the projection names only columns of the request's table").kind {
+            ColumnKind::Field(kind) => ColumnSource::Field(self.table.chunks.iter().map(|chunk| chunk.column_index(id)).collect(), kind),
+            ColumnKind::Tag { position } => ColumnSource::Tag(position),
         }
     }
 }
 
-/// What an output column is made from.
+/// The source of an output column.
 #[derive(Debug)]
-enum Source {
+enum ColumnSource {
     Time,
-    /// Its position in a series key.
+    /// A tag, by its position in the series key.
     Tag(u16),
-    /// Its place among the columns of each chunk.
+    /// A field, by its column index in each chunk.
     Field(Vec<Option<u16>>, ColumnType),
 }
 
-/// The batches of one read.
-struct SortedRows {
-    sorted: Sorted,
+/// Iterator over the record batches of one read.
+struct SortedBatchIter {
+    sorted: SortedRows,
     schema: SchemaRef,
-    columns: Vec<Source>,
-    /// The positions of the tags among them, in order.
+    columns: Vec<ColumnSource>,
+    /// Key positions of the projected tags, sorted.
     tags: Vec<u16>,
     batch_rows: usize,
-    /// The next identity.
-    at: usize,
-    /// The run that it lies in.
+    /// Index of the next distinct row.
+    position: usize,
+    /// Index of the series run that contains the next row.
     run: usize,
 }
 
-impl SortedRows {
-    /// Where in `rows` the versions of identity `i` lie.
+impl SortedBatchIter {
+    /// Returns the range in `rows` that holds the versions of distinct row `i`.
     fn versions(&self, i: usize) -> std::ops::Range<usize> {
-        match &self.sorted.identities {
+        match &self.sorted.version_ends {
             None => i..i + 1,
             Some(ends) => (if i == 0 { 0 } else { ends[i - 1] as usize })..ends[i] as usize,
         }
     }
 
-    fn batch(&mut self, end: usize) -> RecordBatch {
-        let (start, rows) = (self.at, end - self.at);
+    fn build_batch(&mut self, end: usize) -> RecordBatch {
+        let (start, rows) = (self.position, end - self.position);
         let first_run = self.run;
-        let runs = self.run_of_each(start, end);
-        let tags = self.tags_of(first_run..first_run + runs.values().last().map_or(0, |last| *last as usize + 1));
-        let newest = OnceCell::new();
+        let runs = self.run_indices(start, end);
+        let tags = self.tag_values(first_run..first_run + runs.values().last().map_or(0, |last| *last as usize + 1));
+        let latest = OnceCell::new();
         let columns: Vec<ArrayRef> = self
             .columns
             .iter()
             .map(|column| match column {
-                Source::Time => {
-                    let times: Vec<i64> = match &self.sorted.identities {
+                ColumnSource::Time => {
+                    let times: Vec<i64> = match &self.sorted.version_ends {
                         None => self.sorted.times[start..end].to_vec(),
                         Some(_) => (start..end).map(|i| self.sorted.times[self.versions(i).start]).collect(),
                     };
                     Arc::new(TimestampNanosecondArray::new(times.into(), None)) as ArrayRef
                 }
-                Source::Tag(position) => {
-                    let values = &tags[self.tags.binary_search(position).expect("it is among them")];
+                ColumnSource::Tag(position) => {
+                    let values = &tags[self.tags.binary_search(position).expect("every projected tag is in `tags`")];
                     take(values, &runs, None).expect("every run has a value")
                 }
-                Source::Field(places, kind) => self.field(places, *kind, start..end, &newest),
+                ColumnSource::Field(column_indices, kind) => self.build_field(column_indices, *kind, start..end, &latest),
             })
             .collect();
-        self.at = end;
+        self.position = end;
         let options = RecordBatchOptions::new().with_row_count(Some(rows));
-        RecordBatch::try_new_with_options(self.schema.clone(), columns, &options).expect("columns are as the schema says")
+        RecordBatch::try_new_with_options(self.schema.clone(), columns, &options).expect("the columns match the schema")
     }
 
-    /// Each tag's value in each of these runs; a key is read once for all its tags.
-    fn tags_of(&self, runs: std::ops::Range<usize>) -> Vec<StringViewArray> {
+    /// Returns one array per projected tag, with one value per run. Each key is decoded once for
+    /// all its tags.
+    fn tag_values(&self, runs: std::ops::Range<usize>) -> Vec<StringViewArray> {
         let mut columns: Vec<StringViewBuilder> = self.tags.iter().map(|_| StringViewBuilder::with_capacity(runs.len())).collect();
         for &(series, _) in &self.sorted.runs[runs] {
             let (mut tags, mut next) = (KeyTags::new(series::key(&self.sorted.table.keys, series)), 0);
             for (column, &position) in columns.iter_mut().zip(&self.tags) {
-                column.append_option(tags.nth(usize::from(position - next)).and_then(|tag| tag.expect("keys are whole")));
+                column.append_option(tags.nth(usize::from(position - next)).and_then(|tag| tag.expect("series keys are well formed")));
                 next = position + 1;
             }
         }
         columns.iter_mut().map(StringViewBuilder::finish).collect()
     }
 
-    /// The run that each identity lies in, counted from that of the first.
-    fn run_of_each(&mut self, start: usize, end: usize) -> UInt32Array {
+    /// Returns the run index of each distinct row in `start..end`, relative to the run of the
+    /// first.
+    fn run_indices(&mut self, start: usize, end: usize) -> UInt32Array {
         if self.tags.is_empty() {
             return UInt32Array::from(Vec::<u32>::new());
         }
@@ -129,8 +131,8 @@ impl SortedRows {
         let (first, mut i) = (self.run, start);
         while i < end {
             let run_end = self.sorted.runs[self.run].1;
-            // The identity after the run's last.
-            let until = match &self.sorted.identities {
+            // The first distinct row after this run.
+            let until = match &self.sorted.version_ends {
                 None => run_end as usize,
                 Some(ends) => i + ends[i..].partition_point(|&e| e <= run_end),
             };
@@ -144,39 +146,49 @@ impl SortedRows {
         UInt32Array::new(runs.into(), None)
     }
 
-    /// A field of these identities. `newest` keeps their newest versions for all fields that are taken from these.
-    fn field(&self, places: &[Option<u16>], kind: ColumnType, identities: std::ops::Range<usize>, newest: &OnceCell<Picked>) -> ArrayRef {
+    /// Builds one field column for the distinct rows in `range`. `latest` caches the selection of
+    /// their latest versions, for reuse by other fields.
+    fn build_field(
+        &self,
+        column_indices: &[Option<u16>],
+        kind: ColumnType,
+        range: std::ops::Range<usize>,
+        latest: &OnceCell<RowSelection>,
+    ) -> ArrayRef {
         let chunks = &self.sorted.table.chunks;
-        let parts: Vec<Option<&FieldColumn>> =
-            chunks.iter().zip(places).map(|(chunk, place)| place.map(|at| chunk.column_at(at))).collect();
-        // Devices mostly send all their fields: then nothing is asked row by row.
-        let whole = (chunks.iter().zip(&parts)).all(|(c, part)| part.is_some_and(|p| p.valid.is_none() && p.values.len() == c.rows()));
-        let newest_of = |i| self.sorted.rows[self.versions(i).end - 1];
-        let best_of = |i| self.sorted.rows[self.versions(i)].iter().rev().copied().find(|&row| has_value(&parts, row));
-        let of_this_field;
-        let picked = if whole || self.sorted.identities.is_none() {
-            newest.get_or_init(|| Picked::new(identities.map(newest_of).collect(), chunks.len()))
+        let chunk_columns: Vec<Option<&FieldColumn>> =
+            chunks.iter().zip(column_indices).map(|(chunk, index)| index.map(|at| chunk.column_at(at))).collect();
+        // Fast path: devices usually send all their fields, so no per-row null check is needed.
+        let has_no_nulls =
+            (chunks.iter().zip(&chunk_columns)).all(|(c, column)| column.is_some_and(|p| p.valid.is_none() && p.values.len() == c.rows()));
+        let latest_version = |i| self.sorted.rows[self.versions(i).end - 1];
+        let latest_non_null_version =
+            |i| self.sorted.rows[self.versions(i)].iter().rev().copied().find(|&row| has_value(&chunk_columns, row));
+        let field_selection;
+        let selection = if has_no_nulls || self.sorted.version_ends.is_none() {
+            latest.get_or_init(|| RowSelection::new(range.map(latest_version).collect(), chunks.len()))
         } else {
-            of_this_field = Picked::new(identities.map(|i| best_of(i).unwrap_or_else(|| newest_of(i))).collect(), chunks.len());
-            &of_this_field
+            field_selection =
+                RowSelection::new(range.map(|i| latest_non_null_version(i).unwrap_or_else(|| latest_version(i))).collect(), chunks.len());
+            &field_selection
         };
-        let rows = picked.rows();
-        let nulls = if whole { None } else { validity(&parts, rows) };
+        let rows = selection.rows();
+        let nulls = if has_no_nulls { None } else { validity(&chunk_columns, rows) };
         match kind {
-            ColumnType::F64 => primitive::<Float64Type>(&parts, picked, nulls, |v| match v {
+            ColumnType::F64 => primitive_array::<Float64Type>(&chunk_columns, selection, nulls, |v| match v {
                 Values::F64(v) => v,
-                _ => unreachable!("a column keeps its type"),
+                _ => unreachable!("column types must match"),
             }),
-            ColumnType::I64 => primitive::<Int64Type>(&parts, picked, nulls, |v| match v {
+            ColumnType::I64 => primitive_array::<Int64Type>(&chunk_columns, selection, nulls, |v| match v {
                 Values::I64(v) => v,
-                _ => unreachable!("a column keeps its type"),
+                _ => unreachable!("column types must match"),
             }),
-            ColumnType::U64 => primitive::<UInt64Type>(&parts, picked, nulls, |v| match v {
+            ColumnType::U64 => primitive_array::<UInt64Type>(&chunk_columns, selection, nulls, |v| match v {
                 Values::U64(v) => v,
-                _ => unreachable!("a column keeps its type"),
+                _ => unreachable!("column types must match"),
             }),
             ColumnType::Bool => {
-                let bits = BooleanBuffer::collect_bool(rows.len(), |i| match parts[rows[i].chunk()].map(|c| &c.values) {
+                let bits = BooleanBuffer::collect_bool(rows.len(), |i| match chunk_columns[rows[i].chunk()].map(|c| &c.values) {
                     Some(Values::Bool(bits)) => rows[i].row() < bits.len() && bits.get(rows[i].row()),
                     _ => false,
                 });
@@ -185,9 +197,9 @@ impl SortedRows {
             ColumnType::Str => {
                 let mut out = StringViewBuilder::with_capacity(rows.len());
                 for &row in rows {
-                    match parts[row.chunk()] {
-                        Some(FieldColumn { values: Values::Str(texts), .. }) if whole || has_value(&parts, row) => {
-                            out.append_value(texts.get(row.row()))
+                    match chunk_columns[row.chunk()] {
+                        Some(FieldColumn { values: Values::Str(strings), .. }) if has_no_nulls || has_value(&chunk_columns, row) => {
+                            out.append_value(strings.get(row.row()))
                         }
                         _ => out.append_null(),
                     }
@@ -199,34 +211,34 @@ impl SortedRows {
 }
 
 #[inline]
-fn has_value(parts: &[Option<&FieldColumn>], row: RowAddress) -> bool {
-    parts[row.chunk()].is_some_and(|c| row.row() < c.values.len() && c.is_valid(row.row()))
+fn has_value(chunk_columns: &[Option<&FieldColumn>], row: RowAddress) -> bool {
+    chunk_columns[row.chunk()].is_some_and(|c| row.row() < c.values.len() && c.is_valid(row.row()))
 }
 
-/// Which of the rows have a value; `None` where all have.
-fn validity(parts: &[Option<&FieldColumn>], rows: &[RowAddress]) -> Option<NullBuffer> {
-    let nulls = NullBuffer::new(BooleanBuffer::collect_bool(rows.len(), |i| has_value(parts, rows[i])));
+/// Returns the null buffer for `rows`, or `None` if no row is null.
+fn validity(chunk_columns: &[Option<&FieldColumn>], rows: &[RowAddress]) -> Option<NullBuffer> {
+    let nulls = NullBuffer::new(BooleanBuffer::collect_bool(rows.len(), |i| has_value(chunk_columns, rows[i])));
     (nulls.null_count() > 0).then_some(nulls)
 }
 
-fn primitive<T: ArrowPrimitiveType>(
-    parts: &[Option<&FieldColumn>],
-    picked: &Picked,
+fn primitive_array<T: ArrowPrimitiveType>(
+    chunk_columns: &[Option<&FieldColumn>],
+    selection: &RowSelection,
     nulls: Option<NullBuffer>,
     slice: impl Fn(&Values) -> &[T::Native],
 ) -> ArrayRef {
-    if parts.iter().all(Option::is_none) {
-        return new_null_array(&T::DATA_TYPE, picked.rows().len());
+    if chunk_columns.iter().all(Option::is_none) {
+        return new_null_array(&T::DATA_TYPE, selection.rows().len());
     }
-    let values = picked.values(parts.iter().map(|c| c.map_or(&[] as &[T::Native], |c| slice(&c.values))));
+    let values = selection.gather(chunk_columns.iter().map(|c| c.map_or(&[] as &[T::Native], |c| slice(&c.values))));
     Arc::new(PrimitiveArray::<T>::new(ScalarBuffer::from(values), nulls))
 }
 
-impl Iterator for SortedRows {
+impl Iterator for SortedBatchIter {
     type Item = Result<RecordBatch>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let left = self.sorted.len() - self.at;
-        (left > 0).then(|| Ok(self.batch(self.at + left.min(self.batch_rows))))
+        let remaining = self.sorted.len() - self.position;
+        (remaining > 0).then(|| Ok(self.build_batch(self.position + remaining.min(self.batch_rows))))
     }
 }

@@ -1,8 +1,10 @@
-//! The rows of a captured table in order of (series key, time), each identity once.
+//! Sorts the rows of a table snapshot by (series key, time) and groups the versions of duplicate
+//! rows.
 //!
-//! Sorting costs a few nanoseconds a row: series are sorted once by key, rows are dealt out to their series by counting,
-//! and only a series whose rows did not come in order of time is sorted. Values are gathered when a batch is asked for, and
-//! only those of the columns that were asked for. The newest row of each series is found without any of this, among the newest chunks.
+//! Sorting costs a few nanoseconds per row. Series are sorted once by key, rows are assigned to
+//! series by a counting sort, and only series whose rows arrived out of time order are sorted
+//! further. Values are gathered lazily, per batch and only for the projected columns. The last row
+//! of each series is found without sorting, by searching the most recent chunks.
 
 mod batches;
 mod newest;
@@ -15,72 +17,75 @@ use super::chunk::{Chunk, RowAddress};
 use super::series;
 use crate::scan::{KeyFilter, ScanRequest};
 
-/// So few series are looked for by number, row by row: comparing costs a fraction of counting and dealing out.
+/// Up to this many series are found by comparing series ids row by row, which is much cheaper than
+/// a counting sort.
 const FEW_SERIES: usize = 4;
-/// Rows that are compared before any of them is looked at.
-const COMPARED_ROWS: usize = 64;
+/// Number of rows compared in one branch-free block.
+const COMPARE_BLOCK_ROWS: usize = 64;
 
-/// Which rows of a captured table, in order.
+/// A sorted index over selected rows of a table snapshot.
 #[derive(Debug)]
-pub(crate) struct Sorted {
+pub(crate) struct SortedRows {
     table: Arc<TableRows>,
-    /// Rows in order of (series key, time, arrival).
+    /// Rows in (series key, time, arrival) order.
     rows: Vec<RowAddress>,
     times: Vec<i64>,
-    /// The series that have rows, in order of key, and where in `rows` each ends.
+    /// The series that have rows, in key order, each with its end offset in `rows`.
     runs: Vec<(u32, u32)>,
-    /// Where in `rows` the versions of each identity end; `None`: each identity has one.
-    identities: Option<Vec<u32>>,
+    /// End offset in `rows` of the versions of each distinct row; `None` if there are no
+    /// duplicates.
+    version_ends: Option<Vec<u32>>,
 }
 
 impl TableRows {
-    /// The rows that a request wants, in order.
-    pub(crate) fn sorted(self: &Arc<TableRows>, request: &ScanRequest) -> Sorted {
-        let mut sorted = self.dealt(request);
-        sorted.settle();
+    /// Returns the rows that match `request`, sorted.
+    pub(crate) fn sorted(self: &Arc<TableRows>, request: &ScanRequest) -> SortedRows {
+        let mut sorted = self.group_by_series(request);
+        sorted.sort_and_group_duplicates();
         sorted
     }
 
-    /// Which series pass a request's tag filters; `None`: all.
-    fn wanted(&self, request: &ScanRequest) -> Option<Vec<bool>> {
+    /// Returns which series match the request's tag filters, or `None` if it has none.
+    fn selected_series(&self, request: &ScanRequest) -> Option<Vec<bool>> {
         let filter = KeyFilter::new(request);
         (!filter.is_empty()).then(|| (0..self.series).map(|i| filter.matches(series::key(&self.keys, i as u32))).collect())
     }
 
-    /// The numbers of the wanted series, in order of key, if they are few.
-    fn few(&self, wanted: Option<&[bool]>) -> Option<Vec<u32>> {
-        let wanted = wanted.filter(|wanted| wanted.iter().filter(|&&wanted| wanted).count() <= FEW_SERIES)?;
-        let mut few: Vec<u32> = (0u32..).zip(wanted).filter(|(_, wanted)| **wanted).map(|(series, _)| series).collect();
+    /// Returns the ids of the selected series in key order, if there are at most [`FEW_SERIES`].
+    fn few_selected_series(&self, selected: Option<&[bool]>) -> Option<Vec<u32>> {
+        let selected = selected.filter(|selected| selected.iter().filter(|&&selected| selected).count() <= FEW_SERIES)?;
+        let mut few: Vec<u32> = (0u32..).zip(selected).filter(|(_, selected)| **selected).map(|(series, _)| series).collect();
         few.sort_unstable_by(|a, b| series::key(&self.keys, *a).cmp(series::key(&self.keys, *b)));
         Some(few)
     }
 
-    /// Whether any row may be wanted, told from times alone.
+    /// Returns whether any row may match the request, based only on the time range.
     pub(crate) fn may_match(&self, request: &ScanRequest) -> bool {
-        let (oldest, newest) = self.times();
-        request.may_want(oldest, newest)
+        let (min_time, max_time) = self.time_range();
+        request.overlaps_time(min_time, max_time)
     }
 
-    /// About how many bytes the order of the rows that a request wants takes, told without looking at them: as if all series
-    /// had as many rows, and each device were one series.
-    pub(crate) fn order_bytes(&self, request: &ScanRequest) -> usize {
-        /// A row's place, its time, and where its identity ends.
+    /// Estimates the size in bytes of the sort index for `request` without reading rows. Assumes
+    /// that all series have equally many rows and that each device is one series.
+    pub(crate) fn sort_index_bytes(&self, request: &ScanRequest) -> usize {
+        /// Bytes per row: its address, timestamp and version end offset.
         const ROW_BYTES: usize = 16;
-        let rows_of_each = self.rows.div_ceil(self.series.max(1));
-        let wanted = request.series_among(self.series);
-        (rows_of_each * wanted).min(self.rows) * ROW_BYTES
+        let rows_per_series = self.rows.div_ceil(self.series.max(1));
+        let selected = request.estimate_matching_series(self.series);
+        (rows_per_series * selected).min(self.rows) * ROW_BYTES
     }
 
-    /// Rows dealt out to their series, the series in order of key, a series' rows in order of arrival.
-    fn dealt(self: &Arc<TableRows>, request: &ScanRequest) -> Sorted {
-        let wanted = self.wanted(request);
-        if let Some(few) = self.few(wanted.as_deref()) {
-            return self.found(few, request);
+    /// Groups the matching rows by series, with series in key order and each series' rows in
+    /// arrival order.
+    fn group_by_series(self: &Arc<TableRows>, request: &ScanRequest) -> SortedRows {
+        let selected = self.selected_series(request);
+        if let Some(few) = self.few_selected_series(selected.as_deref()) {
+            return self.group_few_series(few, request);
         }
-        // Rows of each series; of those that are not wanted, none is counted.
+        // Count the matching rows of each series. Unselected series count zero.
         let mut counts = vec![0u32; self.series];
         for chunk in &self.chunks {
-            if !request.may_want(chunk.min_time(), chunk.max_time()) {
+            if !request.overlaps_time(chunk.min_time(), chunk.max_time()) {
                 continue;
             }
             if request.times.contains(&chunk.min_time()) && request.times.contains(&chunk.max_time()) {
@@ -91,12 +96,12 @@ impl TableRows {
                 }
             }
         }
-        if let Some(wanted) = &wanted {
-            counts.iter_mut().zip(wanted).for_each(|(count, &wanted)| *count *= u32::from(wanted));
+        if let Some(selected) = &selected {
+            counts.iter_mut().zip(selected).for_each(|(count, &selected)| *count *= u32::from(selected));
         }
-        let order = self.by_key(&counts);
+        let order = self.series_in_key_order(&counts);
         let mut runs = Vec::with_capacity(order.len());
-        // From here on: where the next row of each series goes.
+        // Reuse the counts as the next output position of each series.
         let mut next = counts;
         let mut end = 0;
         for &series in &order {
@@ -108,89 +113,92 @@ impl TableRows {
         let mut rows = vec![RowAddress::new(0, 0); end as usize];
         let mut times = vec![0i64; end as usize];
         for (c, chunk) in self.chunks.iter().enumerate() {
-            if end == 0 || !request.may_want(chunk.min_time(), chunk.max_time()) {
+            if end == 0 || !request.overlaps_time(chunk.min_time(), chunk.max_time()) {
                 continue;
             }
             for (row, (&series, &time)) in chunk.series().iter().zip(chunk.times()).enumerate() {
                 let series = series as usize;
-                if request.times.contains(&time) && wanted.as_ref().is_none_or(|w| w[series]) {
-                    let place = next[series] as usize;
-                    rows[place] = RowAddress::new(c, row);
-                    times[place] = time;
+                if request.times.contains(&time) && selected.as_ref().is_none_or(|w| w[series]) {
+                    let position = next[series] as usize;
+                    rows[position] = RowAddress::new(c, row);
+                    times[position] = time;
                     next[series] += 1;
                 }
             }
         }
-        Sorted { table: self.clone(), rows, times, runs, identities: None }
+        SortedRows { table: self.clone(), rows, times, runs, version_ends: None }
     }
 
-    /// [`dealt`](TableRows::dealt) for a few series in order of key.
-    fn found(self: &Arc<TableRows>, few: Vec<u32>, request: &ScanRequest) -> Sorted {
-        let mut found: Vec<Vec<(RowAddress, i64)>> = vec![Vec::new(); few.len()];
+    /// Fast path of [`group_by_series`](TableRows::group_by_series) for a few series, given in key
+    /// order.
+    fn group_few_series(self: &Arc<TableRows>, few: Vec<u32>, request: &ScanRequest) -> SortedRows {
+        let mut matches: Vec<Vec<(RowAddress, i64)>> = vec![Vec::new(); few.len()];
         for (c, chunk) in self.chunks.iter().enumerate() {
-            if !request.may_want(chunk.min_time(), chunk.max_time()) {
+            if !request.overlaps_time(chunk.min_time(), chunk.max_time()) {
                 continue;
             }
-            rows_of(chunk, &few, |i, row| {
+            for_each_row_of_series(chunk, &few, |i, row| {
                 let time = chunk.times()[row];
                 if request.times.contains(&time) {
-                    found[i].push((RowAddress::new(c, row), time));
+                    matches[i].push((RowAddress::new(c, row), time));
                 }
             });
         }
-        let mut sorted = Sorted { table: self.clone(), rows: Vec::new(), times: Vec::new(), runs: Vec::new(), identities: None };
-        for (series, found) in few.into_iter().zip(found).filter(|(_, found)| !found.is_empty()) {
-            sorted.rows.extend(found.iter().map(|(row, _)| *row));
-            sorted.times.extend(found.iter().map(|(_, time)| *time));
+        let mut sorted = SortedRows { table: self.clone(), rows: Vec::new(), times: Vec::new(), runs: Vec::new(), version_ends: None };
+        for (series, matches) in few.into_iter().zip(matches).filter(|(_, matches)| !matches.is_empty()) {
+            sorted.rows.extend(matches.iter().map(|(row, _)| *row));
+            sorted.times.extend(matches.iter().map(|(_, time)| *time));
             sorted.runs.push((series, sorted.rows.len() as u32));
         }
         sorted
     }
 
-    /// The series that have a count, in order of key.
-    fn by_key(&self, counts: &[u32]) -> Vec<u32> {
+    /// Returns the series that have a nonzero count, in key order.
+    fn series_in_key_order(&self, counts: &[u32]) -> Vec<u32> {
         let with_rows = (0..self.series as u32).filter(|&s| counts[s as usize] > 0);
-        // Keys begin alike (`device-…`): what they share is skipped, the next 8 bytes decide nearly always.
-        let mut shared: Option<&[u8]> = None;
-        let mut all: Vec<(u64, u32)> = with_rows.map(|s| (0, s)).collect();
-        for &(_, s) in &all {
+        // Keys tend to share a prefix (`device-…`). Skip it; the next 8 bytes almost always decide
+        // the order.
+        let mut common_prefix: Option<&[u8]> = None;
+        let mut entries: Vec<(u64, u32)> = with_rows.map(|s| (0, s)).collect();
+        for &(_, s) in &entries {
             let key = series::key(&self.keys, s);
-            let so_far = shared.unwrap_or(key);
+            let so_far = common_prefix.unwrap_or(key);
             let same = so_far.iter().zip(key).take_while(|(a, b)| a == b).count();
-            shared = Some(&so_far[..same]);
+            common_prefix = Some(&so_far[..same]);
         }
-        let skip = shared.map_or(0, <[u8]>::len);
-        for (prefix, s) in &mut all {
+        let skip = common_prefix.map_or(0, <[u8]>::len);
+        for (prefix, s) in &mut entries {
             let rest = &series::key(&self.keys, *s)[skip..];
             let mut bytes = [0; 8];
             let n = rest.len().min(8);
             bytes[..n].copy_from_slice(&rest[..n]);
             *prefix = u64::from_be_bytes(bytes);
         }
-        all.sort_unstable_by(|a, b| a.0.cmp(&b.0).then_with(|| series::key(&self.keys, a.1).cmp(series::key(&self.keys, b.1))));
-        all.into_iter().map(|(_, s)| s).collect()
+        entries.sort_unstable_by(|a, b| a.0.cmp(&b.0).then_with(|| series::key(&self.keys, a.1).cmp(series::key(&self.keys, b.1))));
+        entries.into_iter().map(|(_, s)| s).collect()
     }
 }
 
-/// Gives each row of a few series: the series' place among them, and the row's in the chunk.
-fn rows_of(chunk: &Chunk, few: &[u32], mut each: impl FnMut(usize, usize)) {
-    for (block, rows) in chunk.series().chunks(COMPARED_ROWS).enumerate() {
+/// Calls `visit` for each row of the given series, with the series' index in `few` and the row's
+/// index in the chunk.
+fn for_each_row_of_series(chunk: &Chunk, few: &[u32], mut visit: impl FnMut(usize, usize)) {
+    for (block, rows) in chunk.series().chunks(COMPARE_BLOCK_ROWS).enumerate() {
         for (i, &series) in few.iter().enumerate() {
-            // Without a branch a row, so that rows are compared several at a time.
+            // Branch-free, so that the comparison is vectorized.
             if !rows.iter().fold(false, |any, &row| any | (row == series)) {
                 continue;
             }
             for (row, _) in rows.iter().enumerate().filter(|(_, row)| **row == series) {
-                each(i, block * COMPARED_ROWS + row);
+                visit(i, block * COMPARE_BLOCK_ROWS + row);
             }
         }
     }
 }
 
-impl Sorted {
-    /// Sorts each series by time, rows of one time by arrival, and finds the rows that stand more than once.
-    fn settle(&mut self) {
-        let mut twice = false;
+impl SortedRows {
+    /// Sorts each series by time, breaking ties by arrival order, and groups duplicate rows.
+    fn sort_and_group_duplicates(&mut self) {
+        let mut has_duplicates = false;
         let mut start = 0;
         let mut order: Vec<(i64, RowAddress)> = Vec::new();
         for &(_, end) in &self.runs {
@@ -207,9 +215,9 @@ impl Sorted {
             for (i, (time, row)) in order.iter().enumerate() {
                 (times[i], rows[i]) = (*time, *row);
             }
-            twice |= times.windows(2).any(|w| w[0] == w[1]);
+            has_duplicates |= times.windows(2).any(|w| w[0] == w[1]);
         }
-        if twice {
+        if has_duplicates {
             let mut ends = Vec::with_capacity(self.rows.len());
             let mut start = 0;
             for &(_, end) in &self.runs {
@@ -218,23 +226,23 @@ impl Sorted {
                 ends.push(end);
                 start = end as usize;
             }
-            self.identities = Some(ends);
+            self.version_ends = Some(ends);
         }
     }
 
-    /// How many rows there are, each identity counted once.
+    /// Returns the number of distinct rows.
     pub(crate) fn len(&self) -> usize {
-        self.identities.as_ref().map_or(self.rows.len(), Vec::len)
+        self.version_ends.as_ref().map_or(self.rows.len(), Vec::len)
     }
 
-    /// The smallest and the largest series key; `None` without rows.
-    pub(crate) fn keys(&self) -> Option<(&[u8], &[u8])> {
+    /// Returns the smallest and largest series keys, or `None` if there are no rows.
+    pub(crate) fn key_range(&self) -> Option<(&[u8], &[u8])> {
         let (first, last) = (self.runs.first()?, self.runs.last()?);
         Some((series::key(&self.table.keys, first.0), series::key(&self.table.keys, last.0)))
     }
 
-    /// The oldest and the newest time, of rows that there are.
-    pub(crate) fn times(&self) -> (i64, i64) {
+    /// Returns the minimum and maximum timestamps of the rows.
+    pub(crate) fn time_range(&self) -> (i64, i64) {
         self.times.iter().fold((i64::MAX, i64::MIN), |(min, max), &time| (min.min(time), max.max(time)))
     }
 }

@@ -1,23 +1,24 @@
-//! The rows of one batch, and the order in which their values are best fetched.
+//! The rows selected for one batch, with a cache-friendly order for gathering their values.
 //!
-//! Neighbours in a sorted batch came at different times and lie in different chunks. Fetched in that order, each value is on another
-//! page of memory than the one before, and waiting for these is a tenth of all that a written row costs. So values are fetched chunk
-//! by chunk, and put into their places.
+//! Adjacent rows of a sorted batch arrived at different times and lie in different chunks.
+//! Gathering in batch order touches a different memory page for each value, and those misses are a
+//! tenth of the total cost of a written row. Values are therefore read chunk by chunk and scattered
+//! to their output positions.
 
 use crate::memtable::chunk::RowAddress;
 
-/// Which row of the table each row of a batch is.
-pub(super) struct Picked {
+/// Maps each row of a batch to a row of the table.
+pub(super) struct RowSelection {
     rows: Vec<RowAddress>,
-    /// The same, grouped by chunk: place in the chunk, place in the batch.
+    /// The rows grouped by chunk, as (index in the chunk, index in the batch).
     by_chunk: Vec<(u32, u32)>,
-    /// Where each chunk's end among these.
+    /// End offset of each chunk's entries in `by_chunk`.
     ends: Vec<u32>,
 }
 
-impl Picked {
-    /// These rows of a table with so many chunks.
-    pub(super) fn new(rows: Vec<RowAddress>, chunks: usize) -> Picked {
+impl RowSelection {
+    /// Creates a selection of `rows` from a table that has `chunks` chunks.
+    pub(super) fn new(rows: Vec<RowAddress>, chunks: usize) -> RowSelection {
         let mut next = vec![0u32; chunks];
         rows.iter().for_each(|row| next[row.chunk()] += 1);
         let mut start = 0;
@@ -25,27 +26,28 @@ impl Picked {
             start += std::mem::replace(next, start);
         }
         let mut by_chunk = vec![(0, 0); rows.len()];
-        for (place, row) in (0..).zip(&rows) {
+        for (position, row) in (0..).zip(&rows) {
             let next = &mut next[row.chunk()];
-            by_chunk[*next as usize] = (row.row() as u32, place);
+            by_chunk[*next as usize] = (row.row() as u32, position);
             *next += 1;
         }
-        Picked { rows, by_chunk, ends: next }
+        RowSelection { rows, by_chunk, ends: next }
     }
 
-    /// In the order of the batch.
+    /// Returns the rows in batch order.
     pub(super) fn rows(&self) -> &[RowAddress] {
         &self.rows
     }
 
-    /// Their values in a column, which is given chunk by chunk; the default where it has none.
-    pub(super) fn values<'a, T: Copy + Default + 'a>(&self, column: impl Iterator<Item = &'a [T]>) -> Vec<T> {
+    /// Gathers the selected values from a column, given as one slice per chunk. Rows that a slice
+    /// does not cover get the default value.
+    pub(super) fn gather<'a, T: Copy + Default + 'a>(&self, column: impl Iterator<Item = &'a [T]>) -> Vec<T> {
         let mut values = vec![T::default(); self.rows.len()];
         let mut start = 0;
         for (chunk, &end) in column.zip(&self.ends) {
-            for &(row, place) in &self.by_chunk[start..end as usize] {
+            for &(row, position) in &self.by_chunk[start..end as usize] {
                 if let Some(&value) = chunk.get(row as usize) {
-                    values[place as usize] = value;
+                    values[position as usize] = value;
                 }
             }
             start = end as usize;

@@ -1,48 +1,51 @@
-//! The shard's files: which wait for an edit, which are live, which have left; and what an edit or a snapshot makes of them.
+//! File lifecycle (orphan, staged, live, obsolete), and the effect of manifest edits and snapshots
+//! on it.
 
 use super::*;
 
-impl State {
-    /// The files of an edit that were on the disk when the shard was opened and of which nothing is known yet.
-    pub(in crate::shard) fn unknown<'a>(&self, files: &'a [FileMeta]) -> Vec<&'a FileMeta> {
+impl ShardState {
+    /// Returns those of `files` whose path matches an unverified orphan.
+    pub(in crate::shard) fn matching_orphans<'a>(&self, files: &'a [FileMeta]) -> Vec<&'a FileMeta> {
         files.iter().filter(|file| self.orphans.contains(&file.path)).collect()
     }
 
-    /// Takes note that a file which was on the disk when the shard was opened is the one that is meant.
-    pub(in crate::shard) fn known(&mut self, file: &FileMeta) {
+    /// Stages an orphan that was verified to match `file`.
+    pub(in crate::shard) fn stage_orphan(&mut self, file: &FileMeta) {
         if self.orphans.remove(&file.path) {
-            self.unnamed.insert(file.path.clone(), Unnamed { file: Arc::new(file.clone()), own: false });
+            self.staged.insert(file.path.clone(), StagedFile { file: Arc::new(file.clone()), written_locally: false });
         }
     }
 
-    /// A file has this name and may not keep it in a crash.
-    pub(in crate::shard) fn doubtful(&mut self, file: &FileMeta) {
-        if self.live_file(file).is_none() && !self.unnamed.contains_key(&file.path) {
+    /// Records a file whose rename may not be durable as an orphan.
+    pub(in crate::shard) fn mark_orphan(&mut self, file: &FileMeta) {
+        if self.live_file(file).is_none() && !self.staged.contains_key(&file.path) {
             self.orphans.insert(file.path.clone());
         }
     }
 
-    /// A file that was on the disk when the shard was opened is not what it should be; whether it is to be removed.
-    pub(in crate::shard) fn forget_orphan(&mut self, path: &str) -> bool {
+    /// Stops tracking an orphan that failed verification. Returns whether the caller should delete
+    /// it.
+    pub(in crate::shard) fn remove_orphan(&mut self, path: &str) -> bool {
         self.orphans.remove(path)
     }
 
-    /// Takes files that this process wrote for an edit.
-    pub(in crate::shard) fn made(&mut self, files: &[FileMeta]) {
+    /// Stages files that this process wrote for an edit.
+    pub(in crate::shard) fn stage_written(&mut self, files: &[FileMeta]) {
         for file in files {
-            self.unnamed.insert(file.path.clone(), Unnamed { file: Arc::new(file.clone()), own: true });
+            self.staged.insert(file.path.clone(), StagedFile { file: Arc::new(file.clone()), written_locally: true });
         }
     }
 
-    /// Takes a file that was received, verified and synced.
-    pub(in crate::shard) fn received(&mut self, file: FileMeta) {
-        // Views may still read one that has left: it stays on disk for them, whatever becomes of this one.
-        let held = self.pin_other(&file.path).filter(|held| **held == file);
+    /// Stages a file that was received, verified and synced.
+    pub(in crate::shard) fn stage_received(&mut self, file: FileMeta) {
+        // Read views may still use an obsolete copy. Reuse its `Arc`, so that their pins stay
+        // effective.
+        let existing = self.pin_non_live(&file.path).filter(|existing| **existing == file);
         self.orphans.remove(&file.path);
-        self.leaving.forget(&file.path);
+        self.purger.cancel(&file.path);
         self.manifest.dropped_hours.remove(&file.path);
         if self.live_file(&file).is_none() {
-            self.unnamed.insert(file.path.clone(), Unnamed { file: held.unwrap_or_else(|| Arc::new(file)), own: false });
+            self.staged.insert(file.path.clone(), StagedFile { file: existing.unwrap_or_else(|| Arc::new(file)), written_locally: false });
         }
     }
 
@@ -50,209 +53,215 @@ impl State {
         self.live.get(&file.table)?.iter().find(|live| live.path == file.path)
     }
 
-    /// Whether the file is here and not live.
-    pub(in crate::shard) fn waits(&self, file: &FileMeta) -> bool {
-        self.unnamed.get(&file.path).is_some_and(|here| *here.file == *file)
+    /// Returns whether the file is present but not live.
+    pub(in crate::shard) fn is_staged(&self, file: &FileMeta) -> bool {
+        self.staged.get(&file.path).is_some_and(|staged| *staged.file == *file)
     }
 
-    /// Of these files those that are not here; [`unknown`](State::unknown) ones count as not here.
+    /// Returns those of `files` that are not present. Unverified
+    /// [orphans](ShardState::matching_orphans) count as missing.
     pub(in crate::shard) fn missing<'a>(&self, files: impl IntoIterator<Item = &'a FileMeta>) -> Vec<FileMeta> {
         let live: HashSet<&str> = self.live.values().flatten().map(|file| file.path.as_str()).collect();
-        files.into_iter().filter(|file| !live.contains(file.path.as_str()) && !self.waits(file)).cloned().collect()
+        files.into_iter().filter(|file| !live.contains(file.path.as_str()) && !self.is_staged(file)).cloned().collect()
     }
 
-    /// A file that is here and named, or waits for the edit that names it, or was named a moment ago; it stays on disk while
-    /// the `Arc` is held.
+    /// Returns a live, staged or obsolete file. It stays on disk while the `Arc` is held.
     pub(in crate::shard) fn pin(&self, path: &str) -> Option<Arc<FileMeta>> {
         let live = self.live.values().flatten().find(|file| file.path == path).cloned();
-        live.or_else(|| self.pin_other(path))
+        live.or_else(|| self.pin_non_live(path))
     }
 
-    pub(super) fn pin_other(&self, path: &str) -> Option<Arc<FileMeta>> {
-        self.unnamed.get(path).map(|here| here.file.clone()).or_else(|| self.leaving.find(path))
+    pub(super) fn pin_non_live(&self, path: &str) -> Option<Arc<FileMeta>> {
+        self.staged.get(path).map(|staged| staged.file.clone()).or_else(|| self.purger.find(path))
     }
 
-    /// Applies an edit. Whether it fits is decided by the manifest alone; its files are looked for afterwards.
-    pub(in crate::shard) fn edit(&mut self, index: LogIndex, edit: &ManifestEdit) -> Outcome {
+    /// Applies an edit. The outcome depends only on the logical state, not on whether the edit's
+    /// files are present.
+    pub(in crate::shard) fn edit(&mut self, index: LogIndex, edit: &ManifestEdit) -> ApplyOutcome {
         let before = self.applied;
-        self.begin(index);
-        // Once an edit of this process has come back through the log, no edit of an earlier process can follow.
-        self.replayed |= edit.files().iter().any(|file| self.unnamed.get(&file.path).is_some_and(|here| here.own));
+        self.advance_applied(index);
+        // Once an edit from this process has been committed, no edit from an earlier process can
+        // follow.
+        self.replayed |= edit.files().iter().any(|file| self.staged.get(&file.path).is_some_and(|staged| staged.written_locally));
         let sealed = match edit {
             ManifestEdit::Flush { end, .. } => self.sealed.iter().position(|s| s.end.1 == *end),
-            ManifestEdit::Compact { .. } | ManifestEdit::Anew { .. } => None,
+            ManifestEdit::Compact { .. } | ManifestEdit::Rebuild { .. } => None,
         };
-        let covers = match edit {
+        let is_applicable = match edit {
             ManifestEdit::Flush { .. } => sealed.is_some(),
-            // From the split on, not only once it is in files: what is split off begins with all that is there then.
+            // Reject compactions from the split entry on, even before it is flushed, because the
+            // child starts with all files live at that point.
             ManifestEdit::Compact { .. } => !self.is_splitting(),
-            ManifestEdit::Anew { .. } => true,
+            ManifestEdit::Rebuild { .. } => true,
         };
-        let lacks = self.behind.is_some() || !edit.files().iter().all(|file| self.waits(file));
-        let held = (lacks && self.behind.is_none()).then(|| self.manifest_as_of(before));
-        let fits = covers && !self.has_effect_of(index);
-        let Some(left) = fits.then(|| self.manifest.apply_edit(edit)).flatten() else {
-            self.leave_unnamed(edit);
-            return Outcome::Ignored;
+        let has_missing_files = self.behind.is_some() || !edit.files().iter().all(|file| self.is_staged(file));
+        let local_manifest = (has_missing_files && self.behind.is_none()).then(|| self.manifest_as_of(before));
+        let should_apply = is_applicable && !self.is_in_manifest(index);
+        let Some(removed) = should_apply.then(|| self.manifest.apply_edit(edit)).flatten() else {
+            self.discard_staged(edit);
+            return ApplyOutcome::Ignored;
         };
-        let dropped = sealed.map(|place| self.settle(place)).unwrap_or_default();
-        if let Some(held) = held {
-            self.behind = Some(Box::new(Behind { held, edits: 0 }));
+        let dropped = sealed.map(|position| self.advance_manifest(position)).unwrap_or_default();
+        if let Some(local_manifest) = local_manifest {
+            self.behind = Some(Box::new(BehindState { local_manifest, edits: 0 }));
         }
         if let Some(behind) = &mut self.behind {
             behind.edits += 1;
-            self.release(&left, Leaving::compacted);
+            self.retire_files(&removed, FilePurger::add_compacted);
         } else {
-            let is_merge = matches!(edit, ManifestEdit::Compact { .. });
-            self.unsaved = self.unsaved.max(if is_merge { Unsaved::Merges } else { Unsaved::More });
-            let files = edit.files().iter().map(|file| match self.unnamed.remove(&file.path) {
-                Some(here) => here.file,
+            let is_compaction = matches!(edit, ManifestEdit::Compact { .. });
+            self.unsaved = self.unsaved.max(if is_compaction { UnsavedChanges::CompactionsOnly } else { UnsavedChanges::Other });
+            let files = edit.files().iter().map(|file| match self.staged.remove(&file.path) {
+                Some(staged) => staged.file,
                 None => Arc::new(file.clone()),
             });
             let files = files.collect();
             self.add_live(files);
-            self.release(&left, Leaving::compacted);
+            self.retire_files(&removed, FilePurger::add_compacted);
             if let (ManifestEdit::Flush { end, .. }, Some(last)) = (edit, sealed) {
-                self.flushed(*end, last);
+                self.complete_flush(*end, last);
             }
         }
-        self.release(&dropped, Leaving::dropped);
-        Outcome::Done
+        self.retire_files(&dropped, FilePurger::add_dropped);
+        ApplyOutcome::Applied
     }
 
-    /// The manifest reaches the end of a sealed memtable: it takes the rest of the state as of there, and lets go of files
-    /// of tables that were dropped while their rows were on their way into files. Gives these.
-    fn settle(&mut self, place: usize) -> Vec<FileMeta> {
-        let sealed = self.sealed[place].clone();
+    /// Copies the state captured by a flushed memtable into the manifest. Removes and returns the
+    /// files of tables that were dropped during the flush.
+    fn advance_manifest(&mut self, position: usize) -> Vec<FileMeta> {
+        let sealed = self.sealed[position].clone();
         let manifest = &mut self.manifest;
         manifest.range = sealed.range;
         manifest.membership.clone_from(&sealed.membership);
-        manifest.retries.clone_from(sealed.retries());
-        let gone = |file: &&FileMeta| manifest.dropped.get(&file.table.0).is_some_and(|&at| file.to.0 <= at);
-        let dropped: Vec<FileMeta> = manifest.files.values().filter(gone).cloned().collect();
+        manifest.idempotency_table.clone_from(sealed.idempotency_bytes());
+        let is_dropped = |file: &&FileMeta| manifest.dropped_tables.get(&file.table.0).is_some_and(|&at| file.to.0 <= at);
+        let dropped: Vec<FileMeta> = manifest.files.values().filter(is_dropped).cloned().collect();
         for file in &dropped {
             manifest.files.remove(&file.path);
             manifest.dropped_files.insert(file.path.clone());
         }
         if let Some(split) = sealed.split {
-            self.keep_split_off(split, sealed.end.1);
+            self.record_pending_split(split, sealed.end.1);
         }
         dropped
     }
 
-    /// Lets go of files that the manifest does not name any more. While behind, views still need the inputs of compactions.
-    pub(super) fn release(&mut self, left: &[FileMeta], leave: fn(&mut Leaving, Arc<FileMeta>)) {
+    /// Passes files removed from the manifest to the purger. While the replica is behind,
+    /// compaction inputs stay live because reads still need them.
+    pub(super) fn retire_files(&mut self, removed: &[FileMeta], enqueue: fn(&mut FilePurger, Arc<FileMeta>)) {
         let dropped = |file: &FileMeta| self.manifest.dropped_files.contains(&file.path);
-        let (behind, dropped): (bool, Vec<bool>) = (self.behind.is_some(), left.iter().map(dropped).collect());
-        for (file, dropped) in left.iter().zip(dropped) {
-            let gone = match self.unnamed.remove(&file.path) {
-                Some(here) => Some(here.file),
+        let (behind, dropped): (bool, Vec<bool>) = (self.behind.is_some(), removed.iter().map(dropped).collect());
+        for (file, dropped) in removed.iter().zip(dropped) {
+            let retired = match self.staged.remove(&file.path) {
+                Some(staged) => Some(staged.file),
                 None if behind && !dropped => None,
                 None => self.take_live(file),
             };
-            if let Some(file) = gone {
-                leave(&mut self.leaving, file);
+            if let Some(file) = retired {
+                enqueue(&mut self.purger, file);
             }
         }
     }
 
-    /// What the manifest names and is not here; nothing unless this replica is behind.
-    pub(in crate::shard) fn lacks(&self) -> Vec<FileMeta> {
+    /// Returns the manifest's files that are not present. Empty unless the replica is behind.
+    pub(in crate::shard) fn missing_manifest_files(&self) -> Vec<FileMeta> {
         match self.behind {
             Some(_) => self.missing(self.manifest.files.values()),
             None => Vec::new(),
         }
     }
 
-    /// The files that the manifest names, here or not.
-    pub(in crate::shard) fn named(&self) -> impl Iterator<Item = &FileMeta> {
+    /// Returns all files in the manifest, whether or not they are present.
+    pub(in crate::shard) fn manifest_files(&self) -> impl Iterator<Item = &FileMeta> {
         self.manifest.files.values()
     }
 
-    /// The files of a table that views read.
+    /// Returns the files of a table that reads use.
     pub(in crate::shard) fn live_files(&self, table: TableId) -> impl Iterator<Item = &Arc<FileMeta>> {
         self.live.get(&table).into_iter().flatten()
     }
 
-    /// The memtables whose rows the manifest has in files: there are some only while behind.
-    pub(in crate::shard) fn covered(&self) -> impl Iterator<Item = &Arc<Sealed>> {
+    /// Returns the sealed memtables that the manifest considers flushed. Empty unless the replica
+    /// is behind.
+    pub(in crate::shard) fn flushed_memtables(&self) -> impl Iterator<Item = &Arc<SealedMemtable>> {
         let flushed = self.manifest.flushed.map(|(_, index)| index);
         self.sealed.iter().take_while(move |sealed| Some(sealed.end.1) <= flushed)
     }
 
-    /// Lets the manifest's files take the place of what this replica went by: all of them are here. Drops exactly the sealed
-    /// memtables that they cover.
+    /// Makes the manifest's files live and drops exactly the sealed memtables they cover. All files
+    /// must be present.
     pub(in crate::shard) fn catch_up(&mut self) {
-        assert!(self.lacks().is_empty(), "the files are here");
+        assert!(self.missing_manifest_files().is_empty(), "all files must be present");
         if self.behind.take().is_some() {
-            let covered = self.covered().count();
-            self.sealed.drain(..covered);
+            let flushed_count = self.flushed_memtables().count();
+            self.sealed.drain(..flushed_count);
             self.replace_live();
-            self.unsaved = Unsaved::More;
+            self.unsaved = UnsavedChanges::Other;
         }
     }
 
-    /// What [`install`](State::install) is going to make the manifest, to be saved first.
-    pub(in crate::shard) fn before_install(&self, manifest: Manifest) -> Manifest {
+    /// Returns the manifest to save before calling [`install`](ShardState::install).
+    pub(in crate::shard) fn manifest_for_install(&self, manifest: Manifest) -> Manifest {
         let mut dropped_files = self.manifest.dropped_files.clone();
         dropped_files.retain(|path| !manifest.files.contains_key(path));
         Manifest { dropped_files, version: self.manifest.version, ..manifest }
     }
 
-    /// Replaces everything by the state of a manifest that is on disk and whose files are here.
-    pub(in crate::shard) fn install(&mut self, manifest: Manifest, retries: Retries) {
+    /// Replaces all state with that of a saved manifest whose files are present.
+    pub(in crate::shard) fn install(&mut self, manifest: Manifest, idempotency: IdempotencyTable) {
         let flushed = manifest.flushed.map(|(_, index)| index);
         self.applied = flushed;
         self.range = manifest.range;
         self.active = Memtable::default();
-        self.pieces.clear();
+        self.chunks.clear();
         self.active_start = flushed.map_or(LogIndex(0), LogIndex::next);
         self.sealed.clear();
         self.behind = None;
         self.cutoffs = Arc::new(manifest.cutoffs.clone());
-        self.dropped = Arc::new(manifest.dropped.clone());
+        self.dropped_tables = Arc::new(manifest.dropped_tables.clone());
         self.membership.clone_from(&manifest.membership);
-        self.retries = retries;
-        self.too_large.clear();
+        self.idempotency = idempotency;
+        self.uncached_tables.clear();
         self.saved_dropped.clone_from(&manifest.dropped_files);
         self.manifest = manifest;
         self.replace_live();
-        self.unsaved = Unsaved::Nothing;
-        self.saved = flushed;
+        self.unsaved = UnsavedChanges::Nothing;
+        self.saved_index = flushed;
     }
 
-    /// Makes the manifest's files the ones that views read.
+    /// Makes the manifest's files the live files.
     pub(super) fn replace_live(&mut self) {
-        let mut before: HashMap<String, Arc<FileMeta>> =
+        let mut previous: HashMap<String, Arc<FileMeta>> =
             std::mem::take(&mut self.live).values().flatten().map(|file| (file.path.clone(), file.clone())).collect();
         let mut files = Vec::with_capacity(self.manifest.files.len());
         for (path, file) in &self.manifest.files {
-            let waited = self.unnamed.remove(path).map(|here| here.file);
-            files.push(before.remove(path).or(waited).unwrap_or_else(|| Arc::new(file.clone())));
+            let staged_file = self.staged.remove(path).map(|staged| staged.file);
+            files.push(previous.remove(path).or(staged_file).unwrap_or_else(|| Arc::new(file.clone())));
             self.orphans.remove(path);
         }
-        for (path, file) in before {
+        for (path, file) in previous {
             match self.manifest.dropped_files.contains(&path) {
-                true => self.leaving.dropped(file),
-                false => self.leaving.compacted(file),
+                true => self.purger.add_dropped(file),
+                false => self.purger.add_compacted(file),
             }
         }
         (self.file_bytes, self.file_rows) = (0, 0);
-        self.unsure =
-            files.iter().map(|file| file.table).filter(|table| !self.too_large.contains_key(table)).map(|table| (table, 0)).collect();
-        self.last_rows = LastRows::default();
-        self.expected = None;
+        self.pending_cache_loads =
+            files.iter().map(|file| file.table).filter(|table| !self.uncached_tables.contains_key(table)).map(|table| (table, 0)).collect();
+        self.last_cache = LastCache::default();
+        self.pending_flush = None;
         self.add_live(files);
     }
 
-    /// Files of an edit that had no effect, unless an earlier one names them: no later one can.
-    fn leave_unnamed(&mut self, edit: &ManifestEdit) {
+    /// Marks the staged files of an ignored edit as obsolete, unless an earlier edit references
+    /// them. No later edit can.
+    fn discard_staged(&mut self, edit: &ManifestEdit) {
         for file in edit.files() {
-            if self.waits(file)
+            if self.is_staged(file)
                 && !self.manifest.files.contains_key(&file.path)
-                && let Some(here) = self.unnamed.remove(&file.path)
+                && let Some(staged) = self.staged.remove(&file.path)
             {
-                self.leaving.compacted(here.file);
+                self.purger.add_compacted(staged.file);
             }
         }
     }
@@ -263,78 +272,86 @@ impl State {
             self.file_bytes += file.bytes;
             self.file_rows += file.rows;
             let table = live.entry(file.table).or_default();
-            let place = table.partition_point(|f| (f.to, f.from) <= (file.to, file.from));
-            table.insert(place, file);
+            let position = table.partition_point(|f| (f.to, f.from) <= (file.to, file.from));
+            table.insert(position, file);
         }
     }
 
-    /// Takes a file out of the live ones and gives it as views hold it; `None`: it is not live here.
+    /// Removes a file from the live set and returns the `Arc` that views share, or `None` if it is
+    /// not live.
     pub(super) fn take_live(&mut self, file: &FileMeta) -> Option<Arc<FileMeta>> {
-        let place = self.live.get(&file.table)?.iter().position(|f| f.path == file.path)?;
-        let taken = Arc::make_mut(&mut self.live).get_mut(&file.table).expect("it was found there").remove(place);
-        self.file_bytes -= taken.bytes;
-        self.file_rows -= taken.rows;
-        Some(taken)
+        let position = self.live.get(&file.table)?.iter().position(|f| f.path == file.path)?;
+        let removed = Arc::make_mut(&mut self.live).get_mut(&file.table).expect("the table was found above").remove(position);
+        self.file_bytes -= removed.bytes;
+        self.file_rows -= removed.rows;
+        Some(removed)
     }
 
-    /// Paths of files that can be removed: no manifest on disk names them, no edit to come can, no view reads them.
-    /// Files that were dropped are kept for so long.
-    pub(in crate::shard) fn sweep(&mut self, now: Instant, keep_dropped: Duration) -> Vec<String> {
-        let is_held_saved = self.unsaved == Unsaved::Nothing && !self.saving;
-        let is_saved = is_held_saved && self.behind.is_none();
-        // A shard that was split off and is not founded yet begins with its files, dropped or not.
-        let begins = |path: &str| self.manifest.split.as_ref().is_some_and(|split| split.manifest.files.contains_key(path));
-        // There may be no room for a newer manifest, or for the files that are missing: these make some.
-        let may_go = |path: &str| (is_saved || self.saved_dropped.contains(path)) && !begins(path);
-        let mut free = self.leaving.sweep_dropped(now, keep_dropped, may_go);
-        // Also while behind, when the inputs that views need stay live: files that came and were merged since take the room of those it lacks.
-        if is_held_saved {
-            free.extend(self.leaving.sweep_compacted());
+    /// Returns the paths of files that can be deleted: no saved manifest, future edit or read view
+    /// can reference them. Dropped files are retained for `grace_period`.
+    pub(in crate::shard) fn collect_obsolete(&mut self, now: Instant, grace_period: Duration) -> Vec<String> {
+        let is_local_manifest_saved = self.unsaved == UnsavedChanges::Nothing && !self.saving;
+        let is_saved = is_local_manifest_saved && self.behind.is_none();
+        // A child shard that has not been created yet needs all its initial files, even dropped
+        // ones.
+        let is_needed_by_child = |path: &str| self.manifest.split.as_ref().is_some_and(|split| split.manifest.files.contains_key(path));
+        // Do not wait for a newer manifest: the disk may be too full for it, or for missing files,
+        // and these deletions free space.
+        let can_delete = |path: &str| (is_saved || self.saved_dropped.contains(path)) && !is_needed_by_child(path);
+        let mut obsolete = self.purger.take_dropped(now, grace_period, can_delete);
+        // This is safe while behind, since the inputs that reads need stay live. Files that were
+        // fetched and have since been compacted would take the space needed for the missing ones.
+        if is_local_manifest_saved {
+            obsolete.extend(self.purger.take_compacted());
         }
         if is_saved {
-            self.sweep_others(now, &mut free);
+            self.collect_unreferenced(now, &mut obsolete);
         }
-        for path in &free {
+        for path in &obsolete {
             self.manifest.dropped_hours.remove(path);
             if self.manifest.dropped_files.remove(path) {
-                self.changed();
+                self.mark_dirty();
             }
         }
-        free
+        obsolete
     }
 
-    /// The same of files that no manifest has named, where the manifest on disk is the newest and its files are here.
-    fn sweep_others(&mut self, now: Instant, free: &mut Vec<String>) {
-        if self.replayed || self.is_long_replayed(now) {
-            free.extend(self.orphans.drain());
+    /// Collects orphans and staged files that can be deleted. Requires that the saved manifest is
+    /// current and its files are present.
+    fn collect_unreferenced(&mut self, now: Instant, obsolete: &mut Vec<String>) {
+        if self.replayed || self.has_orphan_grace_expired(now) {
+            obsolete.extend(self.orphans.drain());
         }
-        let unnamed = std::mem::take(&mut self.unnamed);
-        for (path, here) in unnamed {
-            if Arc::strong_count(&here.file) > 1 || self.may_be_named(&here.file) {
-                self.unnamed.insert(path, here);
+        let staged_files = std::mem::take(&mut self.staged);
+        for (path, staged) in staged_files {
+            if Arc::strong_count(&staged.file) > 1 || self.may_be_referenced(&staged.file) {
+                self.staged.insert(path, staged);
             } else {
-                free.push(path);
+                obsolete.push(path);
             }
         }
-        if let Some(hours) = self.leaving.hours(now) {
+        if let Some(hours) = self.purger.hours_to_persist(now) {
             self.manifest.dropped_hours = hours;
             self.hours_unsaved = true;
         }
     }
 
-    /// Whether the log that an earlier process left was applied so long ago that no edit with a file of that time is on its way.
-    fn is_long_replayed(&mut self, now: Instant) -> bool {
-        self.log_end.is_some_and(|end| self.applied >= Some(end))
-            && now.saturating_duration_since(*self.replayed_since.get_or_insert(now)) >= KEEP_ORPHANS
+    /// Returns whether the recovered log was applied so long ago that no edit referencing an orphan
+    /// can still be in flight.
+    fn has_orphan_grace_expired(&mut self, now: Instant) -> bool {
+        self.recovered_log_end.is_some_and(|end| self.applied >= Some(end))
+            && now.saturating_duration_since(*self.replayed_since.get_or_insert(now)) >= ORPHAN_GRACE_PERIOD
     }
 
-    /// Whether an edit, or a snapshot to be installed, may still name this file: it has rows beyond the flushed index, or is a
-    /// compaction's and inputs that begin and end where it does are live. What another compaction has made of them is none.
-    fn may_be_named(&self, file: &FileMeta) -> bool {
+    /// Returns whether a future edit or snapshot may still reference this file. That is the case if
+    /// it has rows after the flushed index, or if it is a compaction output and live inputs start
+    /// and end at the same indexes. The outputs of a competing compaction do not count as inputs.
+    fn may_be_referenced(&self, file: &FileMeta) -> bool {
         let live = self.live.get(&file.table).map_or(&[] as &[Arc<FileMeta>], Vec::as_slice);
-        // Levels do not grow beyond the last one.
+        // Levels saturate at the maximum.
         let inputs = live.iter().filter(|input| input.level < file.level || input.level == u8::MAX);
-        let takes_the_place = || inputs.clone().any(|input| input.from == file.from) && inputs.clone().any(|input| input.to == file.to);
-        self.manifest.flushed.is_none_or(|(_, flushed)| file.to > flushed) || takes_the_place()
+        let replaces_live_inputs =
+            || inputs.clone().any(|input| input.from == file.from) && inputs.clone().any(|input| input.to == file.to);
+        self.manifest.flushed.is_none_or(|(_, flushed)| file.to > flushed) || replaces_live_inputs()
     }
 }

@@ -1,8 +1,9 @@
-//! What entries change: pure transitions of the shard's state, no disk.
+//! The shard's in-memory state machine. Performs no I/O.
 //!
-//! The manifest is logical: entries alone move it, so it and every outcome are the same on all replicas (docs/rules.md#4).
-//! Where a file of a fitting edit is not here, the replica is *behind* from that edit on: what views read stays as it was,
-//! the old inputs and the sealed memtables included, until every file that the manifest names is here.
+//! The manifest is logical state: only log entries change it, so it and every outcome are identical
+//! on all replicas (docs/rules.md#4). If a file of an applied edit is missing locally, the replica
+//! is *behind* from that edit on. Reads keep using the old files and sealed memtables until every
+//! file in the manifest is present.
 
 mod edits;
 mod newest;
@@ -18,349 +19,360 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use model::{DatabaseId, DecodeError, Epoch, LogIndex, PointBatch, ShardId, TableId, Term, Timestamp};
 
-use self::newest::ExpectedFlush;
+use self::newest::PendingFlush;
 use super::ShardStats;
-use crate::entry::{Outcome, Piece, RetryWindow, WritePart};
-use crate::last_rows::{LastRows, TableLastRows};
+use crate::entry::{ApplyOutcome, RetryWindow, ShardWrite, WriteChunk};
+use crate::last_rows::{LastCache, TableLastCache};
 use crate::manifest::{FileMeta, Manifest, ManifestEdit};
-use crate::memtable::{Captured, Memtable};
-use crate::parquet_file::{Leaving, ParquetFiles};
-use crate::range::{HashRange, Split, SplitOff};
-use crate::retries::{Remembered, Retries};
-use crate::scan::View;
-use crate::scan::view::{InMemory, LiveFiles};
+use crate::memtable::{Memtable, MemtableSnapshot};
+use crate::parquet_file::{FilePurger, ParquetFiles};
+use crate::range::{HashRange, Split, SplitChild};
+use crate::retries::{IdempotencySnapshot, IdempotencyTable};
+use crate::scan::ReadView;
+use crate::scan::view::{LiveFiles, MemtableView};
 
-/// How long files that nothing names stay after the log was replayed. A leader that was told that this replica has a file names it
-/// within minutes or asks again.
-const KEEP_ORPHANS: Duration = Duration::from_secs(3600);
+/// Time for which orphan files are retained after the log is replayed. A leader that was notified
+/// that this replica has a file references it within minutes, or checks again.
+const ORPHAN_GRACE_PERIOD: Duration = Duration::from_secs(3600);
 
-/// Bytes of a manifest that is saved after each merge. Of larger ones so many are written in a second, if merges are all that is new,
-/// but each within a minute: the log has the edits, and their inputs stay meanwhile.
+/// Manifests up to this size in bytes are saved after every compaction. If the only changes to a
+/// larger one are compactions, saves are throttled to `MANIFEST_BYTES_PER_S` and deferred by at
+/// most `MAX_SAVE_DELAY`. Meanwhile the edits are in the log and their inputs stay on disk.
 const SMALL_MANIFEST_BYTES: usize = 256 << 10;
 const MANIFEST_BYTES_PER_S: usize = 1 << 20;
-const LONGEST_UNSAVED: Duration = Duration::from_secs(60);
-/// About how many bytes of a manifest a file takes.
-const FILE_BYTES: usize = 512;
+const MAX_SAVE_DELAY: Duration = Duration::from_secs(60);
+/// Approximate size of one file's manifest entry in bytes.
+const MANIFEST_BYTES_PER_FILE: usize = 512;
 
-/// What the manifest on disk lacks.
+/// The kind of changes that the saved manifest is missing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Unsaved {
+enum UnsavedChanges {
     Nothing,
-    Merges,
-    More,
+    CompactionsOnly,
+    Other,
 }
 
-/// A memtable that was closed at an index, and the rest of the state as of that index.
+/// A sealed memtable, and the rest of the shard state as of the seal.
 #[derive(Clone, Debug)]
-pub(super) struct Sealed {
-    /// The first index whose rows it may hold.
+pub(super) struct SealedMemtable {
+    /// First log index it may contain rows from.
     pub(super) start: LogIndex,
-    /// The seal's term and index.
+    /// Term and index of the seal.
     pub(super) end: (Term, LogIndex),
-    pub(super) tables: Captured,
-    /// The version of the range under which its rows were written.
+    pub(super) tables: MemtableSnapshot,
+    /// The version of the hash range under which its rows were written.
     pub(super) range_version: Epoch,
     rows: usize,
     bytes: usize,
-    /// The range from its end on.
+    /// The hash range after the seal.
     range: HashRange,
-    /// The split that it was closed by, if any.
+    /// The split that sealed it, if any.
     split: Option<Split>,
     membership: Vec<u8>,
-    retries: Remembered,
-    encoded_retries: OnceLock<Bytes>,
+    idempotency: IdempotencySnapshot,
+    encoded_idempotency: OnceLock<Bytes>,
 }
 
-impl Sealed {
-    /// The retry table's bytes for the manifest. The first call makes them, which takes a while if much is remembered.
-    pub(super) fn retries(&self) -> &Bytes {
-        self.encoded_retries.get_or_init(|| self.retries.encode().into())
+impl SealedMemtable {
+    /// Returns the encoded idempotency table for the manifest. The first call encodes it, which is
+    /// slow for a large table.
+    pub(super) fn idempotency_bytes(&self) -> &Bytes {
+        self.encoded_idempotency.get_or_init(|| self.idempotency.encode().into())
     }
 }
 
-/// A file on this disk that views do not read (yet).
-struct Unnamed {
+/// A file that is present on disk but not yet live.
+struct StagedFile {
     file: Arc<FileMeta>,
-    /// Whether this process wrote it, for an edit to be proposed.
-    own: bool,
+    /// Whether this process wrote it for an edit that it will propose.
+    written_locally: bool,
 }
 
-/// What a replica that is behind goes by.
-struct Behind {
-    /// The manifest before the first edit whose files were not all here. Its own files are; it is the one on disk.
-    held: Manifest,
-    /// Edits that moved the manifest alone since.
+/// The additional state of a replica that is behind.
+struct BehindState {
+    /// The manifest before the first edit with missing files. All its files are present, and it is
+    /// the one that is saved.
+    local_manifest: Manifest,
+    /// Number of edits since then, which changed only the logical manifest.
     edits: u64,
 }
 
-pub(super) struct State {
+pub(super) struct ShardState {
     applied: Option<LogIndex>,
-    /// What the shard keeps; what it holds from before may be wider.
+    /// The current hash range. Older data may cover a wider range.
     range: HashRange,
     active: Memtable,
-    /// The first index whose rows the active memtable may hold.
+    /// First log index the active memtable may contain rows from.
     active_start: LogIndex,
-    /// The pieces so far of the part that is coming in pieces; empty at each seal.
-    pieces: Vec<Arc<WritePart>>,
+    /// The buffered chunks of the current chunked write. Cleared by every seal.
+    chunks: Vec<Arc<ShardWrite>>,
     /// Oldest first.
-    sealed: VecDeque<Arc<Sealed>>,
-    /// Live files, cutoffs and drops as of the last entry applied (or of `as_of` while the log is replayed up to there), the
-    /// rest as of the flushed index.
+    sealed: VecDeque<Arc<SealedMemtable>>,
+    /// The logical manifest. Files, retention cutoffs and dropped tables are as of the last applied
+    /// entry (or of `as_of` during replay); the rest is as of the flushed index.
     manifest: Manifest,
-    behind: Option<Box<Behind>>,
-    /// The files that views read: those of the manifest unless this replica is behind.
+    behind: Option<Box<BehindState>>,
+    /// The files that reads use. Equal to the manifest's files unless the replica is behind.
     live: LiveFiles,
-    /// Files that are here, by path: written or received, and not live.
-    unnamed: HashMap<String, Unnamed>,
+    /// Files that were written or received but are not live, by path.
+    staged: HashMap<String, StagedFile>,
     cutoffs: Arc<BTreeMap<u32, i64>>,
-    /// The manifest's, for views.
-    dropped: Arc<BTreeMap<u32, u64>>,
+    /// A copy of the manifest's dropped tables, shared with read views.
+    dropped_tables: Arc<BTreeMap<u32, u64>>,
     membership: Vec<u8>,
-    retries: Retries,
-    last_rows: LastRows,
-    /// Tables with files whose newest rows are to be read, and how often that came too late.
-    unsure: BTreeMap<TableId, u32>,
-    /// Tables whose newest rows take too much memory, too many rows to find, or longer than it is from one flush to the next; and their
-    /// flushes since.
-    too_large: BTreeMap<TableId, u64>,
-    expected: Option<ExpectedFlush>,
-    leaving: Leaving,
-    /// Files that nothing named when the shard was opened; an edit in the log that is being replayed may still do.
+    idempotency: IdempotencyTable,
+    last_cache: LastCache,
+    /// Tables whose last-value cache must be loaded from files, with the number of loads that were
+    /// stale on completion.
+    pending_cache_loads: BTreeMap<TableId, u32>,
+    /// Tables excluded from the last-value cache, with the number of flushes since. Their cache is
+    /// too large, needs too many rows to load, or takes longer to load than the flush interval.
+    uncached_tables: BTreeMap<TableId, u64>,
+    pending_flush: Option<PendingFlush>,
+    purger: FilePurger,
+    /// Files that were unreferenced when the shard was opened. A replayed edit may still reference
+    /// them.
     orphans: HashSet<String>,
-    /// Whether the log was replayed: an entry that this process proposed was applied, or its owner has said so.
+    /// Whether replay is complete: an entry proposed by this process was applied, or the owner has
+    /// declared it.
     replayed: bool,
-    /// The last entry of the log when it was opened; `None`: not known.
-    log_end: Option<LogIndex>,
-    /// When that was first seen to be applied.
+    /// The last index of the log when it was opened, if known.
+    recovered_log_end: Option<LogIndex>,
+    /// When `recovered_log_end` was first observed to be applied.
     replayed_since: Option<Instant>,
-    unsaved: Unsaved,
-    /// When the last save ended.
+    unsaved: UnsavedChanges,
+    /// When the last successful save finished.
     saved_at: Option<Instant>,
-    /// Whether the manifest on disk is older than one whose save has begun.
+    /// Whether a save is in progress that makes the saved manifest outdated.
     saving: bool,
-    /// Whether it only lacks how long dropped files were kept.
+    /// Whether the retention hours of dropped files have changed since the last save.
     hours_unsaved: bool,
-    /// The flushed index of the manifest on disk.
-    saved: Option<LogIndex>,
-    /// What the manifest on disk lists as dropped.
+    /// The flushed index of the saved manifest.
+    saved_index: Option<LogIndex>,
+    /// The dropped files listed in the saved manifest.
     saved_dropped: BTreeSet<String>,
     file_bytes: u64,
     file_rows: u64,
 }
 
-impl State {
-    /// The state as of the manifest's flushed index.
-    pub(super) fn restore(manifest: Manifest, orphans: HashSet<String>) -> Result<State, DecodeError> {
+impl ShardState {
+    /// Restores the state as of the manifest's flushed index.
+    pub(super) fn restore(manifest: Manifest, orphans: HashSet<String>) -> Result<ShardState, DecodeError> {
         let flushed = manifest.flushed.map(|(_, index)| index);
-        let mut state = State {
+        let mut state = ShardState {
             applied: flushed,
             range: manifest.range,
             active: Memtable::default(),
             active_start: flushed.map_or(LogIndex(0), LogIndex::next),
-            pieces: Vec::new(),
+            chunks: Vec::new(),
             sealed: VecDeque::new(),
             behind: None,
             live: LiveFiles::default(),
-            unnamed: HashMap::new(),
+            staged: HashMap::new(),
             cutoffs: Arc::new(manifest.cutoffs.clone()),
-            dropped: Arc::new(manifest.dropped.clone()),
+            dropped_tables: Arc::new(manifest.dropped_tables.clone()),
             membership: manifest.membership.clone(),
-            retries: Retries::decode(&manifest.retries)?,
-            last_rows: LastRows::default(),
-            unsure: BTreeMap::new(),
-            too_large: BTreeMap::new(),
-            expected: None,
-            leaving: Leaving::default(),
+            idempotency: IdempotencyTable::decode(&manifest.idempotency_table)?,
+            last_cache: LastCache::default(),
+            pending_cache_loads: BTreeMap::new(),
+            uncached_tables: BTreeMap::new(),
+            pending_flush: None,
+            purger: FilePurger::default(),
             orphans,
             replayed: false,
-            log_end: None,
+            recovered_log_end: None,
             replayed_since: None,
-            unsaved: Unsaved::Nothing,
+            unsaved: UnsavedChanges::Nothing,
             saved_at: None,
             saving: false,
             hours_unsaved: false,
-            saved: flushed,
+            saved_index: flushed,
             saved_dropped: manifest.dropped_files.clone(),
             file_bytes: 0,
             file_rows: 0,
             manifest,
         };
         let files: Vec<Arc<FileMeta>> = state.manifest.files.values().cloned().map(Arc::new).collect();
-        state.unsure = files.iter().map(|file| (file.table, 0)).collect();
+        state.pending_cache_loads = files.iter().map(|file| (file.table, 0)).collect();
         state.add_live(files);
         for path in &state.manifest.dropped_files {
             let hours = state.manifest.dropped_hours.get(path).copied().unwrap_or_default();
-            state.leaving.dropped_before(path.clone(), hours);
+            state.purger.restore_dropped(path.clone(), hours);
         }
         Ok(state)
     }
 
-    /// Takes note that no edit of an earlier process can follow.
-    pub(super) fn note_replayed(&mut self) {
+    /// Records that no edit from an earlier process can follow.
+    pub(super) fn mark_replayed(&mut self) {
         self.replayed = true;
     }
 
-    /// Takes note of the log's last entry as an earlier process left it.
-    pub(super) fn log_ends(&mut self, last: LogIndex) {
-        self.log_end = Some(last);
+    /// Records the last index of the log as an earlier process left it.
+    pub(super) fn set_recovered_log_end(&mut self, last: LogIndex) {
+        self.recovered_log_end = Some(last);
     }
 
-    fn begin(&mut self, index: LogIndex) {
-        assert!(self.applied.is_none_or(|applied| index > applied), "entry {index} after {:?}", self.applied);
+    fn advance_applied(&mut self, index: LogIndex) {
+        assert!(self.applied.is_none_or(|applied| index > applied), "entry {index} applied after {:?}", self.applied);
         self.applied = Some(index);
     }
 
-    /// Whether the manifest has this entry's effect already: the log is being replayed.
-    fn has_effect_of(&self, index: LogIndex) -> bool {
+    /// Returns whether the manifest already includes this entry's effect, as happens during replay.
+    fn is_in_manifest(&self, index: LogIndex) -> bool {
         self.manifest.as_of.is_some_and(|as_of| index <= as_of)
     }
 
-    /// The manifest with the last entry that it shows.
+    /// Returns a copy of the manifest with `as_of` advanced to `applied`.
     fn manifest_as_of(&self, applied: Option<LogIndex>) -> Manifest {
         Manifest { as_of: self.manifest.as_of.max(applied), ..self.manifest.clone() }
     }
 
-    /// What the log had after `last` is lost for ever, and others will have these places: they have their effect, whatever the manifest
-    /// shows already of those that were lost.
-    pub(super) fn go_on_after(&mut self, last: LogIndex) {
-        let held = self.behind.as_mut().map(|behind| &mut behind.held);
-        for manifest in [&mut self.manifest].into_iter().chain(held) {
+    /// Records that the entries after `last` are permanently lost. New entries at those indexes
+    /// must take effect, even if the manifest already includes effects of the lost ones.
+    pub(super) fn reset_after_log_loss(&mut self, last: LogIndex) {
+        let local_manifest = self.behind.as_mut().map(|behind| &mut behind.local_manifest);
+        for manifest in [&mut self.manifest].into_iter().chain(local_manifest) {
             if manifest.as_of.max(manifest.split_done) > Some(last) {
                 manifest.as_of = manifest.as_of.min(Some(last));
                 manifest.split_done = manifest.split_done.min(Some(last));
-                self.unsaved = Unsaved::More;
+                self.unsaved = UnsavedChanges::Other;
             }
         }
     }
 
-    /// The manifest whose files are all here.
-    pub(super) fn held(&self) -> &Manifest {
-        self.behind.as_ref().map_or(&self.manifest, |behind| &behind.held)
+    /// Returns the latest manifest whose files are all present.
+    pub(super) fn local_manifest(&self) -> &Manifest {
+        self.behind.as_ref().map_or(&self.manifest, |behind| &behind.local_manifest)
     }
 
-    /// Says that the manifest on disk is older now; while behind, the one on disk stays.
-    fn changed(&mut self) {
+    /// Marks the saved manifest as outdated, unless the replica is behind, in which case it must
+    /// stay as it is.
+    fn mark_dirty(&mut self) {
         if self.behind.is_none() {
-            self.unsaved = Unsaved::More;
+            self.unsaved = UnsavedChanges::Other;
         }
     }
 
-    pub(super) fn write(&mut self, index: LogIndex, parts: &[WritePart]) -> Vec<Outcome> {
-        self.begin(index);
-        let mut batches = Vec::with_capacity(parts.iter().map(|part| part.batches.len()).sum());
-        let outcome = |part| {
-            self.outcome_without_storing(index, part).unwrap_or_else(|| {
-                batches.extend(&part.batches);
-                self.stored(part, part.batches.iter().map(PointBatch::rows).sum())
+    pub(super) fn apply_write(&mut self, index: LogIndex, writes: &[ShardWrite]) -> Vec<ApplyOutcome> {
+        self.advance_applied(index);
+        let mut batches = Vec::with_capacity(writes.iter().map(|write| write.batches.len()).sum());
+        let outcome = |write| {
+            self.check_write(index, write).unwrap_or_else(|| {
+                batches.extend(&write.batches);
+                self.record_stored(write, write.batches.iter().map(PointBatch::rows).sum())
             })
         };
-        let outcomes = parts.iter().map(outcome).collect();
+        let outcomes = writes.iter().map(outcome).collect();
         self.active.insert(&batches);
         outcomes
     }
 
-    /// The outcome of a part of which nothing is to be stored here.
-    fn outcome_without_storing(&mut self, index: LogIndex, part: &WritePart) -> Option<Outcome> {
-        let wrong_range = Outcome::WrongRange { current: self.range.version };
-        let is_moved = part.range_version != self.range.version;
-        // All parts of a request with a key have one number. Routed by the map from before a split, one holds the rows of both halves,
-        // of which perhaps only this one has stored its own: each half is asked for what it has.
-        if is_moved && part.retry_window == RetryWindow::Day {
+    /// Returns the outcome of a write that must not be stored: a duplicate, a misrouted write, or a
+    /// write to a dropped table.
+    fn check_write(&mut self, index: LogIndex, write: &ShardWrite) -> Option<ApplyOutcome> {
+        let wrong_range = ApplyOutcome::WrongRange { current: self.range.version };
+        let is_misrouted = write.range_version != self.range.version;
+        // All shard writes of a keyed request share one sequence number. One routed with a
+        // pre-split shard map has rows of both halves, and only this half may have stored its
+        // share. Force rerouting, so that each half deduplicates separately.
+        if is_misrouted && write.retry_window == RetryWindow::Day {
             return Some(wrong_range);
         }
-        // Any other number is of one part: a repeat of one that was stored before a split is in both halves.
-        if let Some(first) = self.retries.known(part) {
-            return Some(first);
+        // Any other sequence number identifies one write. If it was stored before a split, both
+        // halves have its rows.
+        if let Some(original) = self.idempotency.lookup(write) {
+            return Some(original);
         }
-        if is_moved {
+        if is_misrouted {
             return Some(wrong_range);
         }
-        // A drop of a later index is in a manifest that is ahead of the log that is replayed.
-        let dropped = |table: TableId| self.manifest.dropped.get(&table.0).is_some_and(|&at| at < index.0);
-        let has_dropped = !self.manifest.dropped.is_empty() && part.batches.iter().any(|batch| dropped(batch.table));
-        has_dropped.then_some(Outcome::Dropped)
+        // During replay, the manifest may already contain a drop at a later index.
+        let is_dropped = |table: TableId| self.manifest.dropped_tables.get(&table.0).is_some_and(|&at| at < index.0);
+        let has_dropped = !self.manifest.dropped_tables.is_empty() && write.batches.iter().any(|batch| is_dropped(batch.table));
+        has_dropped.then_some(ApplyOutcome::TableDropped)
     }
 
-    /// Remembers that a part is stored.
-    fn stored(&mut self, part: &WritePart, rows: usize) -> Outcome {
-        self.retries.stored(part, rows as u32);
-        Outcome::Stored { rows: rows as u32 }
+    /// Records a stored write in the idempotency table.
+    fn record_stored(&mut self, write: &ShardWrite, rows: usize) -> ApplyOutcome {
+        self.idempotency.insert(write, rows as u32);
+        ApplyOutcome::Stored { rows: rows as u32 }
     }
 
-    pub(super) fn seal(&mut self, term: Term, index: LogIndex) -> Outcome {
-        self.begin(index);
-        self.close_memtable(term, index, self.range.version, None);
-        Outcome::Done
+    pub(super) fn apply_seal(&mut self, term: Term, index: LogIndex) -> ApplyOutcome {
+        self.advance_applied(index);
+        self.seal_memtable(term, index, self.range.version, None);
+        ApplyOutcome::Applied
     }
 
-    fn close_memtable(&mut self, term: Term, index: LogIndex, range_version: Epoch, split: Option<Split>) {
-        // Whoever begins with the state as of here has none of them.
-        self.pieces.clear();
+    fn seal_memtable(&mut self, term: Term, index: LogIndex, range_version: Epoch, split: Option<Split>) {
+        // A replica restored from the state at this seal would not have the buffered chunks.
+        self.chunks.clear();
         let memtable = std::mem::take(&mut self.active);
-        self.sealed.push_back(Arc::new(Sealed {
+        self.sealed.push_back(Arc::new(SealedMemtable {
             start: self.active_start,
             end: (term, index),
-            tables: memtable.capture(),
+            tables: memtable.snapshot(),
             range_version,
             rows: memtable.rows(),
             bytes: memtable.bytes(),
             range: self.range,
             split,
             membership: self.membership.clone(),
-            retries: self.retries.capture(),
-            encoded_retries: OnceLock::new(),
+            idempotency: self.idempotency.snapshot(),
+            encoded_idempotency: OnceLock::new(),
         }));
         self.active_start = index.next();
     }
 
-    pub(super) fn other(&mut self, index: LogIndex, membership: Option<Vec<u8>>) {
-        self.begin(index);
+    pub(super) fn apply_control_entry(&mut self, index: LogIndex, membership: Option<Vec<u8>>) {
+        self.advance_applied(index);
         if let Some(membership) = membership {
             self.membership = membership;
         }
     }
 
-    pub(super) fn retain(&mut self, index: LogIndex, database: DatabaseId, cutoff: Timestamp) -> Outcome {
-        self.begin(index);
-        if self.has_effect_of(index) {
-            return Outcome::Done;
+    pub(super) fn apply_retention(&mut self, index: LogIndex, database: DatabaseId, cutoff: Timestamp) -> ApplyOutcome {
+        self.advance_applied(index);
+        if self.is_in_manifest(index) {
+            return ApplyOutcome::Applied;
         }
-        let left = self.manifest.expire(database, cutoff);
+        let removed = self.manifest.expire(database, cutoff);
         self.cutoffs = Arc::new(self.manifest.cutoffs.clone());
-        // Cutoffs move all the time, and the log brings this one back: for it alone the whole manifest is not written anew.
-        if !left.is_empty() {
-            self.release(&left, Leaving::dropped);
-            self.changed();
+        // Cutoffs advance constantly and replay restores them, so a cutoff alone does not trigger a
+        // manifest save.
+        if !removed.is_empty() {
+            self.retire_files(&removed, FilePurger::add_dropped);
+            self.mark_dirty();
         }
-        Outcome::Done
+        ApplyOutcome::Applied
     }
 
-    pub(super) fn drop_tables(&mut self, index: LogIndex, tables: &[TableId]) -> Outcome {
-        self.begin(index);
-        self.pieces.clear();
-        self.make_room_of(tables);
-        tables.iter().for_each(|&table| self.forget_rows(table));
-        if self.has_effect_of(index) {
-            return Outcome::Done;
+    pub(super) fn apply_drop_tables(&mut self, index: LogIndex, tables: &[TableId]) -> ApplyOutcome {
+        self.advance_applied(index);
+        self.chunks.clear();
+        self.release_cache_of(tables);
+        tables.iter().for_each(|&table| self.drop_table_rows(table));
+        if self.is_in_manifest(index) {
+            return ApplyOutcome::Applied;
         }
-        let left = self.manifest.drop_tables(tables, index);
-        self.dropped = Arc::new(self.manifest.dropped.clone());
-        self.release(&left, Leaving::dropped);
+        let removed = self.manifest.drop_tables(tables, index);
+        self.dropped_tables = Arc::new(self.manifest.dropped_tables.clone());
+        self.retire_files(&removed, FilePurger::add_dropped);
         if self.behind.is_some() {
-            // All that views read of these tables was written before.
-            let read: Vec<Arc<FileMeta>> = tables.iter().filter_map(|table| self.live.get(table)).flatten().cloned().collect();
-            for file in read {
+            // All live files of these tables predate the drop.
+            let live_files: Vec<Arc<FileMeta>> = tables.iter().filter_map(|table| self.live.get(table)).flatten().cloned().collect();
+            for file in live_files {
                 if let Some(file) = self.take_live(&file) {
-                    self.leaving.dropped(file);
+                    self.purger.add_dropped(file);
                 }
             }
         }
-        self.changed();
-        Outcome::Done
+        self.mark_dirty();
+        ApplyOutcome::Applied
     }
 
-    /// Lets go of a table's rows in memory.
-    fn forget_rows(&mut self, table: TableId) {
+    /// Drops a table's rows from the memtables and the last-value cache.
+    fn drop_table_rows(&mut self, table: TableId) {
         self.active.drop_table(table);
         for sealed in &mut self.sealed {
             if sealed.tables.contains_key(&table) {
@@ -371,44 +383,44 @@ impl State {
                 }
             }
         }
-        self.last_rows.remove(table);
-        self.unsure.remove(&table);
+        self.last_cache.remove(table);
+        self.pending_cache_loads.remove(&table);
     }
 
-    pub(super) fn oldest_sealed(&self) -> Option<Arc<Sealed>> {
+    pub(super) fn oldest_sealed(&self) -> Option<Arc<SealedMemtable>> {
         self.sealed.front().cloned()
     }
 
-    /// The memtable that was closed by this entry.
-    pub(super) fn sealed_at(&self, end: LogIndex) -> Option<Arc<Sealed>> {
+    /// Returns the memtable sealed at index `end`.
+    pub(super) fn sealed_at(&self, end: LogIndex) -> Option<Arc<SealedMemtable>> {
         self.sealed.iter().find(|sealed| sealed.end.1 == end).cloned()
     }
 
-    pub(super) fn capture(&self, parquet: Arc<ParquetFiles>) -> View {
-        View { memtables: self.memtables().collect(), ..self.capture_files(parquet) }
+    pub(super) fn capture(&self, parquet: Arc<ParquetFiles>) -> ReadView {
+        ReadView { memtables: self.memtables().collect(), ..self.capture_files(parquet) }
     }
 
-    /// What is in files alone: for who reads them for long, and would keep memtables from coming free.
-    pub(super) fn capture_files(&self, parquet: Arc<ParquetFiles>) -> View {
-        View {
+    /// Captures a view of the files only, for long-running readers that must not retain memtables.
+    pub(super) fn capture_files(&self, parquet: Arc<ParquetFiles>) -> ReadView {
+        ReadView {
             applied: self.applied,
-            flushed: self.held().flushed.map(|(_, index)| index),
+            flushed: self.local_manifest().flushed.map(|(_, index)| index),
             files: self.live.clone(),
             memtables: Vec::new(),
             range: self.range,
             cutoffs: self.cutoffs.clone(),
-            dropped: self.dropped.clone(),
-            last_rows: self.last_rows.clone(),
+            dropped_tables: self.dropped_tables.clone(),
+            last_cache: self.last_cache.clone(),
             parquet,
         }
     }
 
-    fn memtables(&self) -> impl Iterator<Item = InMemory> {
-        let sealed = self.sealed.iter().map(|s| InMemory { tables: s.tables.clone(), range_version: s.range_version });
-        sealed.chain([InMemory { tables: self.active.capture(), range_version: self.range.version }])
+    fn memtables(&self) -> impl Iterator<Item = MemtableView> {
+        let sealed = self.sealed.iter().map(|s| MemtableView { tables: s.tables.clone(), range_version: s.range_version });
+        sealed.chain([MemtableView { tables: self.active.snapshot(), range_version: self.range.version }])
     }
 
-    /// Bytes of all memtables.
+    /// Returns the size of all memtables in bytes.
     pub(super) fn memtable_bytes(&self) -> u64 {
         (self.active.bytes() + self.sealed.iter().map(|sealed| sealed.bytes).sum::<usize>()) as u64
     }
@@ -424,85 +436,88 @@ impl State {
     pub(super) fn has_unflushed(&self, table: Option<TableId>) -> bool {
         match table {
             None => self.active.rows() > 0 || self.sealed.iter().any(|s| s.rows > 0),
-            Some(table) => self.active.capture().contains_key(&table) || self.sealed.iter().any(|s| s.tables.contains_key(&table)),
+            Some(table) => self.active.snapshot().contains_key(&table) || self.sealed.iter().any(|s| s.tables.contains_key(&table)),
         }
     }
 
-    /// The files that views read, in order of their paths.
+    /// Returns the live files, sorted by path.
     pub(super) fn files(&self) -> Vec<FileMeta> {
         let mut files: Vec<FileMeta> = self.live.values().flatten().map(|file| (**file).clone()).collect();
         files.sort_by(|a, b| a.path.cmp(&b.path));
         files
     }
 
-    /// Edits that moved the manifest alone; 0: this replica is not behind.
+    /// Returns the number of edits that have not taken effect locally. Zero unless the replica is
+    /// behind.
     pub(super) fn edits_behind(&self) -> u64 {
         self.behind.as_ref().map_or(0, |behind| behind.edits)
     }
 
-    /// The state at the flushed index, and its files as they are pinned.
+    /// Returns the manifest at the flushed index, and pins for its files.
     pub(super) fn snapshot(&self) -> (Manifest, Vec<Arc<FileMeta>>) {
         let manifest = match &self.behind {
-            Some(behind) => behind.held.clone(),
+            Some(behind) => behind.local_manifest.clone(),
             None => self.manifest_as_of(self.applied),
         };
         let live: HashMap<&str, &Arc<FileMeta>> = self.live.values().flatten().map(|file| (file.path.as_str(), file)).collect();
-        let pin = |path: &String| live.get(path.as_str()).map(|&file| file.clone()).or_else(|| self.pin_other(path));
+        let pin = |path: &String| live.get(path.as_str()).map(|&file| file.clone()).or_else(|| self.pin_non_live(path));
         let pins = manifest.files.keys().filter_map(pin).collect();
         (manifest, pins)
     }
 
-    pub(super) fn saved(&self) -> Option<LogIndex> {
-        self.saved
+    pub(super) fn saved_index(&self) -> Option<LogIndex> {
+        self.saved_index
     }
 
-    /// The manifest to save, if the one on disk is older. [`end_save`](State::end_save) follows before the next one.
+    /// Returns the manifest to save if the saved one is outdated.
+    /// [`end_save`](ShardState::end_save) must be called before the next save.
     pub(super) fn begin_save(&mut self) -> Option<Manifest> {
-        self.saving = std::mem::replace(&mut self.unsaved, Unsaved::Nothing) != Unsaved::Nothing;
+        self.saving = std::mem::replace(&mut self.unsaved, UnsavedChanges::Nothing) != UnsavedChanges::Nothing;
         (std::mem::take(&mut self.hours_unsaved) || self.saving).then(|| match &self.behind {
-            Some(behind) => behind.held.clone(),
+            Some(behind) => behind.local_manifest.clone(),
             None => self.manifest_as_of(self.applied),
         })
     }
 
     pub(super) fn end_save(&mut self, manifest: &Manifest, saved: bool) {
-        let was_older = std::mem::take(&mut self.saving);
+        let was_outdated = std::mem::take(&mut self.saving);
         if saved {
             self.manifest.version = manifest.version;
             if let Some(behind) = &mut self.behind {
-                behind.held.version = manifest.version;
+                behind.local_manifest.version = manifest.version;
             }
-            self.saved = manifest.flushed.map(|(_, index)| index);
+            self.saved_index = manifest.flushed.map(|(_, index)| index);
             self.saved_dropped.clone_from(&manifest.dropped_files);
             self.saved_at = Some(Instant::now());
-        } else if was_older {
-            self.unsaved = Unsaved::More;
+        } else if was_outdated {
+            self.unsaved = UnsavedChanges::Other;
         }
     }
 
-    /// Whether the next save may wait for more merges: thousands of small ones must not each write a manifest of thousands of files.
-    pub(super) fn save_may_wait(&self, now: Instant) -> bool {
-        let bytes = self.manifest.files.len() * FILE_BYTES + 2 * self.manifest.retries.len();
-        let pause = Duration::from_secs_f64(bytes as f64 / MANIFEST_BYTES_PER_S as f64).min(LONGEST_UNSAVED);
-        self.unsaved == Unsaved::Merges && bytes > SMALL_MANIFEST_BYTES && self.saved_at.is_some_and(|at| now < at + pause)
+    /// Returns whether the next save may be deferred. Thousands of small compactions must not each
+    /// rewrite a manifest with thousands of files.
+    pub(super) fn can_defer_save(&self, now: Instant) -> bool {
+        let bytes = self.manifest.files.len() * MANIFEST_BYTES_PER_FILE + 2 * self.manifest.idempotency_table.len();
+        let delay = Duration::from_secs_f64(bytes as f64 / MANIFEST_BYTES_PER_S as f64).min(MAX_SAVE_DELAY);
+        self.unsaved == UnsavedChanges::CompactionsOnly && bytes > SMALL_MANIFEST_BYTES && self.saved_at.is_some_and(|at| now < at + delay)
     }
 
-    /// A save failed in a way that leaves open which manifest is on disk.
-    pub(super) fn save_again(&mut self) {
-        self.unsaved = Unsaved::More;
+    /// Forces another save, after a failure that leaves it unknown which manifest is on disk.
+    pub(super) fn force_save(&mut self) {
+        self.unsaved = UnsavedChanges::Other;
     }
 
-    pub(super) fn figures(&self) -> ShardStats {
+    pub(super) fn stats(&self) -> ShardStats {
         ShardStats {
             applied: self.applied,
-            flushed: self.held().flushed.map(|(_, index)| index),
+            flushed: self.local_manifest().flushed.map(|(_, index)| index),
             memtable_rows: (self.active.rows() + self.sealed.iter().map(|sealed| sealed.rows).sum::<usize>()) as u64,
             memtable_bytes: self.memtable_bytes(),
             files: self.live.values().map(Vec::len).sum::<usize>() as u64,
             file_bytes: self.file_bytes,
             file_rows: self.file_rows,
-            behind: self.edits_behind(),
-            damaged: 0,
+            edits_behind: self.edits_behind(),
+            corrupt_files: 0,
         }
     }
 }

@@ -1,34 +1,37 @@
-//! A part that comes in pieces: held back until the last one is here, then stored whole under one lock.
+//! Chunked writes. Chunks are buffered until the last one is applied, then stored atomically under
+//! one lock.
 //!
-//! The pieces of one part follow each other in the log, because its leader queues them together. So one part at a time is held,
-//! and one that was given up goes when the next begins, at the latest with the memtable. What is held is in no figure by which
-//! writes wait for memory: no flush would make it less.
+//! The leader queues the chunks of a write together, so they are consecutive in the log and only
+//! one write is buffered at a time. An aborted write is discarded when the next one starts, or at
+//! the next seal. Buffered chunks do not count toward write backpressure, because no flush could
+//! free them.
 
 use super::*;
 
-impl State {
-    pub(in crate::shard) fn piece(&mut self, index: LogIndex, piece: &Piece) -> Outcome {
-        self.begin(index);
-        // Each piece is asked: what changes the answer for an earlier one lets go of it.
-        if let Some(outcome) = self.outcome_without_storing(index, &piece.part) {
+impl ShardState {
+    pub(in crate::shard) fn chunk(&mut self, index: LogIndex, chunk: &WriteChunk) -> ApplyOutcome {
+        self.advance_applied(index);
+        // Check every chunk. Any entry that would change the result for an earlier chunk also
+        // discards that chunk.
+        if let Some(outcome) = self.check_write(index, &chunk.write) {
             return outcome;
         }
-        if piece.number == 0 {
-            self.pieces.clear();
+        if chunk.index == 0 {
+            self.chunks.clear();
         }
-        // By its arrival a part that is sent again is told from the try before.
-        let try_of = |part: &WritePart| (part.origin, part.sequence, part.arrived);
-        let follows = self.pieces.last().is_none_or(|last| try_of(last) == try_of(&piece.part));
-        if !follows || self.pieces.len() != piece.number as usize {
-            return Outcome::Ignored;
+        // The arrival time distinguishes a retry from the previous attempt.
+        let attempt_id = |write: &ShardWrite| (write.producer_id, write.sequence, write.arrived_at);
+        let is_same_attempt = self.chunks.last().is_none_or(|last| attempt_id(last) == attempt_id(&chunk.write));
+        if !is_same_attempt || self.chunks.len() != chunk.index as usize {
+            return ApplyOutcome::Ignored;
         }
-        self.pieces.push(piece.part.clone());
-        if piece.number + 1 < piece.count {
-            return Outcome::Done;
+        self.chunks.push(chunk.write.clone());
+        if chunk.index + 1 < chunk.count {
+            return ApplyOutcome::Applied;
         }
-        let pieces = std::mem::take(&mut self.pieces);
-        let batches: Vec<&PointBatch> = pieces.iter().flat_map(|piece| &piece.batches).collect();
+        let chunks = std::mem::take(&mut self.chunks);
+        let batches: Vec<&PointBatch> = chunks.iter().flat_map(|chunk| &chunk.batches).collect();
         self.active.insert(&batches);
-        self.stored(&piece.part, batches.iter().map(|batch| batch.rows()).sum())
+        self.record_stored(&chunk.write, batches.iter().map(|batch| batch.rows()).sum())
     }
 }

@@ -1,50 +1,55 @@
-//! The shard's range becomes narrower, and what that splits off is kept until it is a shard of its own.
+//! Split state transitions: narrowing the hash range, and retaining the child's state until the
+//! child is durable.
 
 use super::*;
 
-impl State {
-    /// The range becomes the lower half. Rows of the upper half stay where they are, hidden, until compactions leave them out.
-    pub(in crate::shard) fn split(&mut self, term: Term, index: LogIndex, split: &Split) -> Outcome {
-        self.begin(index);
-        // Replayed from before the end of an earlier split, whose end the manifest knows already.
-        let was_splitting = self.manifest.split_done.is_some_and(|at| index <= at);
-        if !split.fits(&self.range) || self.is_splitting() || was_splitting {
-            return Outcome::Ignored;
+impl ShardState {
+    /// Narrows the range to the lower half. Rows of the upper half stay hidden until compaction
+    /// removes them.
+    pub(in crate::shard) fn split(&mut self, term: Term, index: LogIndex, split: &Split) -> ApplyOutcome {
+        self.advance_applied(index);
+        // During replay, the manifest may already record that a split completed at or after this
+        // index.
+        let is_completed = self.manifest.split_done.is_some_and(|at| index <= at);
+        if !split.applies_to(&self.range) || self.is_splitting() || is_completed {
+            return ApplyOutcome::Ignored;
         }
-        self.narrow(term, index, split.lower(), Some(*split));
-        Outcome::Done
+        self.narrow_range(term, index, split.lower(), Some(*split));
+        ApplyOutcome::Applied
     }
 
-    /// The range is what the shard map says, without anything being split off.
-    pub(in crate::shard) fn take_range(&mut self, term: Term, index: LogIndex, range: HashRange) -> Outcome {
-        self.begin(index);
+    /// Sets the range to the one in the shard map, without creating a child.
+    pub(in crate::shard) fn apply_range(&mut self, term: Term, index: LogIndex, range: HashRange) -> ApplyOutcome {
+        self.advance_applied(index);
         if range.version <= self.range.version {
-            return Outcome::Ignored;
+            return ApplyOutcome::Ignored;
         }
-        self.narrow(term, index, range, None);
-        Outcome::Done
+        self.narrow_range(term, index, range, None);
+        ApplyOutcome::Applied
     }
 
-    fn narrow(&mut self, term: Term, index: LogIndex, range: HashRange, split: Option<Split>) {
-        let before = self.range.version;
+    fn narrow_range(&mut self, term: Term, index: LogIndex, range: HashRange, split: Option<Split>) {
+        let old_version = self.range.version;
         self.range = range;
-        self.close_memtable(term, index, before, split);
-        // Newest rows that are at hand may be other shards'.
-        self.last_rows = LastRows::default();
-        self.expected = None;
-        self.unsure = self.live.keys().filter(|table| !self.too_large.contains_key(table)).map(|&table| (table, 0)).collect();
+        self.seal_memtable(term, index, old_version, split);
+        // The last-value cache may contain series of the other half.
+        self.last_cache = LastCache::default();
+        self.pending_flush = None;
+        self.pending_cache_loads =
+            self.live.keys().filter(|table| !self.uncached_tables.contains_key(table)).map(|&table| (table, 0)).collect();
     }
 
-    /// The manifest reaches the split, and keeps what the new shard begins with: the state as of there.
-    pub(super) fn keep_split_off(&mut self, split: Split, index: LogIndex) {
+    /// Records the child's initial state once the manifest is flushed up to the split.
+    pub(super) fn record_pending_split(&mut self, split: Split, index: LogIndex) {
         let manifest = &mut self.manifest;
-        // Its log begins with this state and knows no term yet.
+        // The child's log starts from this state and has no term yet.
         let flushed = Some((Term(0), index));
-        let own = Manifest {
+        let child_manifest = Manifest {
             flushed,
             as_of: Some(index),
-            // Its log goes on from here: what was dropped here since is dropped there from its first entry on.
-            dropped: manifest.dropped.iter().map(|(&table, &at)| (table, at.min(index.0))).collect(),
+            // The child's log continues from the split index, so tables that the parent dropped
+            // later are dropped from the child's first entry on.
+            dropped_tables: manifest.dropped_tables.iter().map(|(&table, &at)| (table, at.min(index.0))).collect(),
             range: split.upper(),
             dropped_files: BTreeSet::new(),
             dropped_hours: BTreeMap::new(),
@@ -53,39 +58,39 @@ impl State {
             version: 0,
             ..manifest.clone()
         };
-        manifest.split = Some(Box::new(SplitOff { child: split.child, manifest: own }));
+        manifest.split = Some(Box::new(SplitChild { child: split.child, manifest: child_manifest }));
     }
 
-    /// What was split off has a shard of its own that keeps it.
-    pub(in crate::shard) fn split_done(&mut self, index: LogIndex, child: ShardId) -> Outcome {
-        self.begin(index);
-        if self.has_effect_of(index) {
-            return Outcome::Done;
+    /// Completes the split: the child shard is durable on its own.
+    pub(in crate::shard) fn apply_split_done(&mut self, index: LogIndex, child: ShardId) -> ApplyOutcome {
+        self.advance_applied(index);
+        if self.is_in_manifest(index) {
+            return ApplyOutcome::Applied;
         }
         if self.manifest.split.take_if(|split| split.child == child).is_none() {
-            return Outcome::Ignored;
+            return ApplyOutcome::Ignored;
         }
         self.manifest.split_done = Some(index);
-        self.changed();
-        Outcome::Done
+        self.mark_dirty();
+        ApplyOutcome::Applied
     }
 
-    /// Whether a part was split off that this shard still has to keep.
+    /// Returns whether a split is in progress.
     pub(in crate::shard) fn is_splitting(&self) -> bool {
-        self.splitting().is_some()
+        self.split_in_progress().is_some()
     }
 
-    /// The entry by which a part was split off that this shard still has to keep, and the range before it.
-    pub(in crate::shard) fn splitting(&self) -> Option<(LogIndex, HashRange)> {
-        // While behind, memtables stay that the manifest has in files already.
+    /// Returns the log index of the split in progress, and the range before it.
+    pub(in crate::shard) fn split_in_progress(&self) -> Option<(LogIndex, HashRange)> {
+        // While behind, the replica retains memtables that the manifest already considers flushed.
         let flushed = self.manifest.flushed.map(|(_, index)| index);
-        let closed = || self.sealed.iter().find_map(|s| Some((s.end.1, s.split?.upper())).filter(|(end, _)| Some(*end) > flushed));
-        let (index, upper) = self.manifest.split.as_ref().map(|split| (split.index(), split.range())).or_else(closed)?;
+        let unflushed_split = || self.sealed.iter().find_map(|s| Some((s.end.1, s.split?.upper())).filter(|(end, _)| Some(*end) > flushed));
+        let (index, upper) = self.manifest.split.as_ref().map(|split| (split.index(), split.range())).or_else(unflushed_split)?;
         Some((index, HashRange { start: self.range.start, last: upper.last, version: Epoch(upper.version.0 - 1) }))
     }
 
-    /// What was split off, once it is in files and these are here.
-    pub(in crate::shard) fn split_off(&self) -> Option<&SplitOff> {
+    /// Returns the child's initial state, once it is flushed and its files are present.
+    pub(in crate::shard) fn pending_split(&self) -> Option<&SplitChild> {
         self.manifest.split.as_deref().filter(|_| self.behind.is_none())
     }
 

@@ -2,139 +2,142 @@ use std::path::PathBuf;
 
 use model::{ReplicaId, SeriesKey, TableSchema};
 
-use super::newest::MAX_LATE;
+use super::newest::MAX_STALE_LOADS;
 use super::*;
-use crate::disk::FaultyDisk;
+use crate::disk::FaultInjectionFileSystem;
 use crate::manifest::tests::file;
-use crate::parquet_file::KEEP_DROPPED;
+use crate::parquet_file::DROP_GRACE_PERIOD;
 
 const TABLE: TableId = TableId(1);
 
-/// A shard with one file, and that.
-fn with_a_file() -> (State, FileMeta) {
+/// Returns a state with one file, and that file.
+fn state_with_one_file() -> (ShardState, FileMeta) {
     let file = file("a", 1, 0..=4);
     let mut manifest = Manifest { flushed: Some((Term(1), LogIndex(4))), ..Manifest::default() };
     manifest.files.insert(file.path.clone(), file.clone());
-    (State::restore(manifest, HashSet::new()).unwrap(), file)
+    (ShardState::restore(manifest, HashSet::new()).unwrap(), file)
 }
 
-fn save(state: &mut State) {
-    let manifest = state.begin_save().expect("there is something to save");
+fn save(state: &mut ShardState) {
+    let manifest = state.begin_save().expect("the manifest has unsaved changes");
     state.end_save(&manifest, true);
 }
 
 #[test]
-fn a_large_manifest_that_lacks_only_merges_is_saved_later_and_their_inputs_stay() {
-    for (others, waits) in [(10, false), (4_000, true)] {
-        let (mut state, input) = with_a_file();
+fn large_manifest_defers_save_after_compaction_and_keeps_inputs() {
+    for (others, is_deferred) in [(10, false), (4_000, true)] {
+        let (mut state, input) = state_with_one_file();
         state.manifest.files.extend((0..others).map(|day| file("other", 2 + day, 0..=4)).map(|file| (format!("{:?}", file.day), file)));
         let before = Instant::now();
-        state.changed();
+        state.mark_dirty();
         save(&mut state);
         let merged = FileMeta { level: 1, ..file("merged", 1, 0..=4) };
-        state.made(std::slice::from_ref(&merged));
+        state.stage_written(std::slice::from_ref(&merged));
         let edit = ManifestEdit::Compact { inputs: vec![input.path], outputs: vec![merged], replica: ReplicaId(1) };
-        assert_eq!(state.edit(LogIndex(5), &edit), Outcome::Done);
-        assert_eq!(state.save_may_wait(before), waits);
-        assert!(state.sweep(before, KEEP_DROPPED).is_empty());
-        assert!(!state.save_may_wait(Instant::now() + LONGEST_UNSAVED));
-        state.drop_tables(LogIndex(6), &[TABLE]);
-        assert!(!state.save_may_wait(before), "nothing else waits");
+        assert_eq!(state.edit(LogIndex(5), &edit), ApplyOutcome::Applied);
+        assert_eq!(state.can_defer_save(before), is_deferred);
+        assert!(state.collect_obsolete(before, DROP_GRACE_PERIOD).is_empty());
+        assert!(!state.can_defer_save(Instant::now() + MAX_SAVE_DELAY));
+        state.apply_drop_tables(LogIndex(6), &[TABLE]);
+        assert!(!state.can_defer_save(before), "other changes are not deferred");
     }
 }
 
 #[test]
-fn a_dropped_file_leaves_after_a_day_without_any_write() {
-    let (mut state, file) = with_a_file();
+fn dropped_file_is_deleted_after_a_day_without_writes() {
+    let (mut state, file) = state_with_one_file();
     let start = Instant::now();
-    state.drop_tables(LogIndex(5), &[TABLE]);
+    state.apply_drop_tables(LogIndex(5), &[TABLE]);
     let dropped = Instant::now();
-    assert!(state.sweep(dropped + KEEP_DROPPED, KEEP_DROPPED).is_empty(), "the manifest on disk names it");
+    assert!(
+        state.collect_obsolete(dropped + DROP_GRACE_PERIOD, DROP_GRACE_PERIOD).is_empty(),
+        "the saved manifest still references the file"
+    );
     save(&mut state);
-    assert!(state.sweep(start + KEEP_DROPPED - Duration::from_nanos(1), KEEP_DROPPED).is_empty());
-    assert_eq!(state.sweep(dropped + KEEP_DROPPED, KEEP_DROPPED), [file.path]);
+    assert!(state.collect_obsolete(start + DROP_GRACE_PERIOD - Duration::from_nanos(1), DROP_GRACE_PERIOD).is_empty());
+    assert_eq!(state.collect_obsolete(dropped + DROP_GRACE_PERIOD, DROP_GRACE_PERIOD), [file.path]);
 }
 
 #[test]
-fn a_dropped_file_stays_while_a_shard_that_was_split_off_is_to_begin_with_it() {
-    let (mut state, file) = with_a_file();
-    state.manifest.split = Some(Box::new(SplitOff { child: ShardId(9), manifest: state.manifest.clone() }));
-    state.drop_tables(LogIndex(5), &[TABLE]);
+fn dropped_file_stays_while_a_pending_child_needs_it() {
+    let (mut state, file) = state_with_one_file();
+    state.manifest.split = Some(Box::new(SplitChild { child: ShardId(9), manifest: state.manifest.clone() }));
+    state.apply_drop_tables(LogIndex(5), &[TABLE]);
     save(&mut state);
-    let later = Instant::now() + KEEP_DROPPED;
-    assert!(state.sweep(later, KEEP_DROPPED).is_empty());
+    let later = Instant::now() + DROP_GRACE_PERIOD;
+    assert!(state.collect_obsolete(later, DROP_GRACE_PERIOD).is_empty());
     state.manifest.split = None;
-    assert_eq!(state.sweep(later, KEEP_DROPPED), [file.path]);
+    assert_eq!(state.collect_obsolete(later, DROP_GRACE_PERIOD), [file.path]);
 }
 
 #[test]
-fn a_restart_does_not_begin_the_day_of_a_dropped_file_anew() {
-    let (mut state, file) = with_a_file();
-    state.drop_tables(LogIndex(5), &[TABLE]);
+fn restart_does_not_reset_the_drop_grace_period() {
+    let (mut state, file) = state_with_one_file();
+    state.apply_drop_tables(LogIndex(5), &[TABLE]);
     save(&mut state);
     let start = Instant::now();
-    assert!(state.sweep(start, KEEP_DROPPED).is_empty());
+    assert!(state.collect_obsolete(start, DROP_GRACE_PERIOD).is_empty());
     assert!(state.begin_save().is_none(), "nothing has changed");
-    assert!(state.sweep(start + KEEP_DROPPED / 2, KEEP_DROPPED).is_empty());
-    let manifest = state.begin_save().expect("it says how long the file was kept");
-    let mut state = State::restore(manifest, HashSet::new()).unwrap();
-    assert_eq!(state.sweep(Instant::now() + KEEP_DROPPED / 2, KEEP_DROPPED), [file.path]);
+    assert!(state.collect_obsolete(start + DROP_GRACE_PERIOD / 2, DROP_GRACE_PERIOD).is_empty());
+    let manifest = state.begin_save().expect("the retention hours have changed");
+    let mut state = ShardState::restore(manifest, HashSet::new()).unwrap();
+    assert_eq!(state.collect_obsolete(Instant::now() + DROP_GRACE_PERIOD / 2, DROP_GRACE_PERIOD), [file.path]);
 }
 
 #[test]
 fn the_inputs_of_a_compaction_stay_until_the_manifest_without_them_is_on_disk() {
-    let (mut state, input) = with_a_file();
+    let (mut state, input) = state_with_one_file();
     let output = FileMeta { level: 1, ..file("b", 1, 0..=4) };
-    state.made(std::slice::from_ref(&output));
+    state.stage_written(std::slice::from_ref(&output));
     let edit = ManifestEdit::Compact { inputs: vec![input.path.clone()], outputs: vec![output], replica: ReplicaId(1) };
-    assert_eq!(state.edit(LogIndex(5), &edit), Outcome::Done);
-    let sweep = |state: &mut State| state.sweep(Instant::now(), KEEP_DROPPED);
-    assert!(sweep(&mut state).is_empty());
+    assert_eq!(state.edit(LogIndex(5), &edit), ApplyOutcome::Applied);
+    let collect = |state: &mut ShardState| state.collect_obsolete(Instant::now(), DROP_GRACE_PERIOD);
+    assert!(collect(&mut state).is_empty());
     let manifest = state.begin_save().unwrap();
-    assert!(sweep(&mut state).is_empty(), "it is being saved");
+    assert!(collect(&mut state).is_empty(), "the save is in progress");
     state.end_save(&manifest, false);
-    assert!(sweep(&mut state).is_empty(), "it was not saved");
+    assert!(collect(&mut state).is_empty(), "the save failed");
     save(&mut state);
-    assert_eq!(sweep(&mut state), [input.path]);
+    assert_eq!(collect(&mut state), [input.path]);
 }
 
 #[test]
-fn a_table_whose_newest_rows_are_always_read_too_late_is_asked_from_its_files() {
-    let (mut state, _) = with_a_file();
-    let parquet = ParquetFiles::new(Arc::new(FaultyDisk::new(1)), PathBuf::from("shard"), ReplicaId(1));
+fn table_with_repeated_stale_loads_is_excluded_from_cache() {
+    let (mut state, _) = state_with_one_file();
+    let parquet = ParquetFiles::new(Arc::new(FaultInjectionFileSystem::new(1)), PathBuf::from("shard"), ReplicaId(1));
     let schema = TableSchema::new(TABLE, DatabaseId(1), "phone".into());
     let mut written = PointBatch::new(TABLE, 1);
     let series = written.push_series(SeriesKey::new([Some("d1")]).as_bytes());
     written.row_series.push(series);
     written.times.push(1);
-    let write_and_flush = |state: &mut State| {
+    let write_and_flush = |state: &mut ShardState| {
         let (start, end) = (state.manifest.flushed.map(|(_, index)| index), state.applied.unwrap().next());
         state.active.insert(&[&written]);
-        state.seal(Term(1), end);
+        state.apply_seal(Term(1), end);
         let flush = ManifestEdit::Flush { start, end, term: Term(1), files: Vec::new(), replica: ReplicaId(1) };
-        assert_eq!(state.edit(end.next(), &flush), Outcome::Done);
+        assert_eq!(state.edit(end.next(), &flush), ApplyOutcome::Applied);
     };
-    for late in 0..MAX_LATE {
-        assert_eq!(state.take_unsure(), [(TABLE, late)].into());
+    for stale_loads in 0..MAX_STALE_LOADS {
+        assert_eq!(state.take_pending_cache_loads(), [(TABLE, stale_loads)].into());
         let view = state.capture_files(parquet.clone());
         write_and_flush(&mut state);
-        let newest = TableLastRows::of(&schema, Box::new(std::iter::empty()), 1 << 20).unwrap();
-        state.recalled(TABLE, &view, newest.map(Arc::new), 1 << 20, late);
-        // Another one before they are read again.
+        let newest = TableLastCache::from_sorted_rows(&schema, Box::new(std::iter::empty()), 1 << 20).unwrap();
+        state.finish_cache_load(TABLE, &view, newest.map(Arc::new), 1 << 20, stale_loads);
+        // Another flush before the next load.
         write_and_flush(&mut state);
     }
-    assert!(state.take_unsure().is_empty());
-    let tried_again = (2..=40).filter(|_| {
+    assert!(state.take_pending_cache_loads().is_empty());
+    let retried = (2..=40).filter(|_| {
         write_and_flush(&mut state);
-        !state.take_unsure().is_empty()
+        !state.take_pending_cache_loads().is_empty()
     });
-    assert_eq!(tried_again.collect::<Vec<_>>(), [8, 16, 32]);
+    assert_eq!(retried.collect::<Vec<_>>(), [8, 16, 32]);
 }
 
 #[test]
-fn a_cutoff_that_drops_no_file_is_left_to_the_log() {
-    let (mut state, file) = with_a_file();
-    let retain = |state: &mut State, index, cutoff| state.retain(LogIndex(index), file.database, Timestamp(cutoff));
+fn cutoff_that_drops_no_file_does_not_trigger_a_save() {
+    let (mut state, file) = state_with_one_file();
+    let retain = |state: &mut ShardState, index, cutoff| state.apply_retention(LogIndex(index), file.database, Timestamp(cutoff));
     retain(&mut state, 5, file.max_time);
     assert!(state.begin_save().is_none());
     assert_eq!(state.cutoffs[&file.database.0], file.max_time);
@@ -143,61 +146,67 @@ fn a_cutoff_that_drops_no_file_is_left_to_the_log() {
 }
 
 #[test]
-fn a_dropped_file_makes_room_for_the_manifest_that_cannot_be_saved() {
-    let (mut state, first) = with_a_file();
+fn dropped_file_is_deleted_even_if_later_saves_fail() {
+    let (mut state, first) = state_with_one_file();
     let second = FileMeta { table: TableId(2), ..file("b", 1, 0..=4) };
     state.manifest.files.insert(second.path.clone(), second.clone());
     state.replace_live();
-    state.drop_tables(LogIndex(5), &[first.table]);
+    state.apply_drop_tables(LogIndex(5), &[first.table]);
     save(&mut state);
-    state.drop_tables(LogIndex(6), &[second.table]);
-    let no_room = |state: &mut State| {
-        let manifest = state.begin_save().expect("the second drop is to be saved");
+    state.apply_drop_tables(LogIndex(6), &[second.table]);
+    let fail_save = |state: &mut ShardState| {
+        let manifest = state.begin_save().expect("the second drop is unsaved");
         state.end_save(&manifest, false);
     };
-    no_room(&mut state);
-    let later = Instant::now() + KEEP_DROPPED;
-    assert_eq!(state.sweep(later, KEEP_DROPPED), [first.path], "the manifest on disk names the second one");
-    no_room(&mut state);
-    assert!(state.sweep(later, KEEP_DROPPED).is_empty());
+    fail_save(&mut state);
+    let later = Instant::now() + DROP_GRACE_PERIOD;
+    assert_eq!(state.collect_obsolete(later, DROP_GRACE_PERIOD), [first.path], "the saved manifest still references the second file");
+    fail_save(&mut state);
+    assert!(state.collect_obsolete(later, DROP_GRACE_PERIOD).is_empty());
     save(&mut state);
-    assert_eq!(state.sweep(later, KEEP_DROPPED), [second.path]);
+    assert_eq!(state.collect_obsolete(later, DROP_GRACE_PERIOD), [second.path]);
 }
 
 #[test]
-fn entries_that_follow_lost_ones_have_their_effect() {
-    // The state of a leader that had applied 50 entries, and of its log only those up to 10.
-    let (mut state, file) = with_a_file();
+fn entries_that_replace_lost_ones_take_effect() {
+    // A leader that applied 50 entries, but whose log survived only up to index 10.
+    let (mut state, file) = state_with_one_file();
     state.manifest.as_of = Some(LogIndex(50));
-    let mut state = State::restore(state.manifest, HashSet::new()).unwrap();
-    state.go_on_after(LogIndex(10));
-    let manifest = state.begin_save().expect("a restart must know it too");
+    let mut state = ShardState::restore(state.manifest, HashSet::new()).unwrap();
+    state.reset_after_log_loss(LogIndex(10));
+    let manifest = state.begin_save().expect("the reset must be persisted");
     state.end_save(&manifest, true);
-    let mut state = State::restore(manifest, HashSet::new()).unwrap();
-    state.seal(Term(2), LogIndex(11));
+    let mut state = ShardState::restore(manifest, HashSet::new()).unwrap();
+    state.apply_seal(Term(2), LogIndex(11));
     let flushed = FileMeta { to: LogIndex(11), ..self::file("b", 1, 5..=11) };
-    state.made(std::slice::from_ref(&flushed));
+    state.stage_written(std::slice::from_ref(&flushed));
     let edit =
         ManifestEdit::Flush { start: Some(LogIndex(4)), end: LogIndex(11), term: Term(2), files: vec![flushed], replica: ReplicaId(1) };
-    assert_eq!(state.edit(LogIndex(12), &edit), Outcome::Done);
-    state.drop_tables(LogIndex(13), &[TABLE]);
+    assert_eq!(state.edit(LogIndex(12), &edit), ApplyOutcome::Applied);
+    state.apply_drop_tables(LogIndex(13), &[TABLE]);
     assert!(state.live_files(file.table).next().is_none());
 }
 
 #[test]
-fn a_replica_that_only_follows_lets_go_of_what_an_earlier_process_left_once_no_edit_can_name_it() {
-    let (_, input) = with_a_file();
-    let left = FileMeta { level: 1, ..file("left", 1, 0..=4) };
-    let (mut state, _) = with_a_file();
-    state.orphans.insert(left.path.clone());
-    state.log_ends(LogIndex(6));
+fn follower_deletes_orphans_once_no_edit_can_reference_them() {
+    let (_, input) = state_with_one_file();
+    let orphan = FileMeta { level: 1, ..file("left", 1, 0..=4) };
+    let (mut state, _) = state_with_one_file();
+    state.orphans.insert(orphan.path.clone());
+    state.set_recovered_log_end(LogIndex(6));
     let start = Instant::now();
-    state.other(LogIndex(5), None);
-    assert!(state.sweep(start + KEEP_ORPHANS, KEEP_DROPPED).is_empty(), "the log may name it");
-    state.other(LogIndex(6), None);
-    assert!(state.sweep(start + KEEP_ORPHANS, KEEP_DROPPED).is_empty(), "a leader may be about to name it");
-    assert_eq!(state.sweep(start + KEEP_ORPHANS * 2, KEEP_DROPPED), std::slice::from_ref(&left.path));
-    // One that is named after all is missing like any other, and is fetched.
-    let edit = ManifestEdit::Compact { inputs: vec![input.path], outputs: vec![left.clone()], replica: ReplicaId(1) };
-    assert_eq!((state.edit(LogIndex(7), &edit), state.edits_behind(), state.lacks()), (Outcome::Done, 1, vec![left]));
+    state.apply_control_entry(LogIndex(5), None);
+    assert!(state.collect_obsolete(start + ORPHAN_GRACE_PERIOD, DROP_GRACE_PERIOD).is_empty(), "the log may still reference the file");
+    state.apply_control_entry(LogIndex(6), None);
+    assert!(
+        state.collect_obsolete(start + ORPHAN_GRACE_PERIOD, DROP_GRACE_PERIOD).is_empty(),
+        "a leader may be about to reference the file"
+    );
+    assert_eq!(state.collect_obsolete(start + ORPHAN_GRACE_PERIOD * 2, DROP_GRACE_PERIOD), std::slice::from_ref(&orphan.path));
+    // If an edit references it after all, it is fetched like any other missing file.
+    let edit = ManifestEdit::Compact { inputs: vec![input.path], outputs: vec![orphan.clone()], replica: ReplicaId(1) };
+    assert_eq!(
+        (state.edit(LogIndex(7), &edit), state.edits_behind(), state.missing_manifest_files()),
+        (ApplyOutcome::Applied, 1, vec![orphan])
+    );
 }

@@ -5,7 +5,7 @@ use datafusion::arrow::compute::cast;
 use datafusion::arrow::datatypes::{DataType, Int64Type, UInt64Type};
 use datafusion::common::{Result, ScalarValue};
 
-use super::Summary;
+use super::PartialAggregate;
 
 /// Of some numbers: the bits that are set in all, in any, in an odd number of them.
 #[derive(Clone, Copy, Debug)]
@@ -15,8 +15,8 @@ pub(super) struct Bits {
     odd: u64,
 }
 
-impl Summary for Bits {
-    fn of_each(values: &[ArrayRef], mut each: impl FnMut(Bits)) -> Result<()> {
+impl PartialAggregate for Bits {
+    fn for_each_row(values: &[ArrayRef], mut each: impl FnMut(Bits)) -> Result<()> {
         let of = |bits: u64| each(Bits { all: bits, any: bits, odd: bits });
         match values[0].as_primitive_opt::<UInt64Type>() {
             Some(unsigned) => unsigned.iter().flatten().for_each(of),
@@ -25,7 +25,7 @@ impl Summary for Bits {
         Ok(())
     }
 
-    fn and(self, other: Bits) -> Bits {
+    fn merge(self, other: Bits) -> Bits {
         Bits { all: self.all & other.all, any: self.any | other.any, odd: self.odd ^ other.odd }
     }
 }

@@ -1,8 +1,14 @@
-//! Aggregates over a frame that moves, of nothing but what is in the frame.
+//! Sliding-window aggregates that depend only on the rows in the frame.
 //!
-//! DataFusion's take off what leaves it (datafusion-functions-aggregate 55.2, `retract_batch`), and those that cannot are refused. What rounding
-//! leaves behind makes `stddev` NaN where a sensor stands still, and a value that was far off spoils all later rows. Here nothing is ever taken
-//! off: the frame is two stacks, and what is known of both is put together (Tangwongsan, Hirzel and Schneider, "Sliding-window aggregation
+//! DataFusion 55.2 subtracts each value that leaves the frame (datafusion-functions-aggregate,
+//! `retract_batch`), and rejects aggregates that cannot do so. The rounding error makes `stddev`
+//! NaN for a steady sensor, and one outlier corrupts all later rows:
+//!
+//! `SELECT stddev(x) OVER (ROWS 2 PRECEDING) FROM (VALUES (20.1), (23.7), (21.3), (20.2), (20.2),
+//! (20.2), (20.2)) t(x)`
+//!
+//! Stock DataFusion returns NaN for the last two rows instead of 0. This module never subtracts. It
+//! uses the two-stacks algorithm (Tangwongsan, Hirzel and Schneider, "Sliding-window aggregation
 //! algorithms", 2017).
 
 mod bits;
@@ -18,81 +24,84 @@ use datafusion::logical_expr::function::AccumulatorArgs;
 
 use crate::corrections::aggregates::moments;
 
-/// For the function of this name, if it is one of these.
-pub(crate) fn accumulator(function: &str, args: &AccumulatorArgs<'_>) -> Option<Box<dyn Accumulator>> {
-    let kind = args.return_field.data_type();
-    match kind {
+/// Returns a sliding accumulator for `function`, or `None` if it is not implemented here.
+pub(crate) fn sliding_accumulator(function: &str, args: &AccumulatorArgs<'_>) -> Option<Box<dyn Accumulator>> {
+    let data_type = args.return_field.data_type();
+    match data_type {
         _ if args.is_distinct => None,
         DataType::Float64 => {
             let float = |value| Ok(ScalarValue::Float64(value));
-            let sums = sums::named(function).map(|value| Frame::boxed(move |all| float(all.map(value))));
-            sums.or_else(|| moments::named(function).map(|value| Frame::boxed(move |all| float(all.and_then(value)))))
+            let sums = sums::finalizer_by_name(function).map(|value| TwoStacksAccumulator::boxed(move |total| float(total.map(value))));
+            sums.or_else(|| {
+                moments::statistic_by_name(function).map(|value| TwoStacksAccumulator::boxed(move |total| float(total.and_then(value))))
+            })
         }
-        _ if kind.is_integer() || *kind == DataType::Boolean => {
-            let (value, kind) = (bits::named(function)?, kind.clone());
-            Some(Frame::boxed(move |all| bits::as_value(all.map(value), &kind)))
+        _ if data_type.is_integer() || *data_type == DataType::Boolean => {
+            let (value, data_type) = (bits::named(function)?, data_type.clone());
+            Some(TwoStacksAccumulator::boxed(move |total| bits::as_value(total.map(value), &data_type)))
         }
         _ => None,
     }
 }
 
-/// What is known of one row or of several.
-pub(crate) trait Summary: Copy + Debug + Send + Sync + 'static {
-    /// Calls `each` for the rows of these arguments that count.
-    fn of_each(values: &[ArrayRef], each: impl FnMut(Self)) -> Result<()>;
+/// A mergeable partial aggregate of one or more rows.
+pub(crate) trait PartialAggregate: Copy + Debug + Send + Sync + 'static {
+    /// Calls `callback` with the partial aggregate of each row that has no NULL argument.
+    fn for_each_row(values: &[ArrayRef], callback: impl FnMut(Self)) -> Result<()>;
 
-    /// Of the rows of both.
-    fn and(self, other: Self) -> Self;
+    /// Combines two partial aggregates.
+    fn merge(self, other: Self) -> Self;
 }
 
-fn both<S: Summary>(one: Option<S>, other: S) -> S {
-    one.map_or(other, |one| one.and(other))
+fn merge_optional<S: PartialAggregate>(first: Option<S>, other: S) -> S {
+    first.map_or(other, |first| first.merge(other))
 }
 
-/// One such function over one frame.
-struct Frame<S, V> {
-    /// Gets `None` where no row counts.
-    value: V,
-    /// The older rows, the oldest last: of each and of all before it here.
+/// Two-stacks accumulator for one aggregate over one sliding frame.
+struct TwoStacksAccumulator<S, V> {
+    /// Computes the result. Receives `None` if no row in the frame contributes.
+    finalize: V,
+    /// Stack of older rows, with the oldest on top. Each entry aggregates its row and all entries
+    /// below it.
     older: Vec<S>,
-    /// The newer ones as they came, and all of them.
+    /// Newer rows in arrival order. `newer_total` is their aggregate.
     newer: Vec<S>,
-    of_newer: Option<S>,
+    newer_total: Option<S>,
 }
 
-impl<S: Summary, V: Fn(Option<S>) -> Result<ScalarValue> + Send + Sync + 'static> Frame<S, V> {
-    fn boxed(value: V) -> Box<dyn Accumulator> {
-        Box::new(Frame { value, older: Vec::new(), newer: Vec::new(), of_newer: None })
+impl<S: PartialAggregate, V: Fn(Option<S>) -> Result<ScalarValue> + Send + Sync + 'static> TwoStacksAccumulator<S, V> {
+    fn boxed(finalize: V) -> Box<dyn Accumulator> {
+        Box::new(TwoStacksAccumulator { finalize, older: Vec::new(), newer: Vec::new(), newer_total: None })
     }
 
     fn drop_oldest(&mut self) {
         if self.older.is_empty() {
             for row in self.newer.drain(..).rev() {
-                self.older.push(both(self.older.last().copied(), row));
+                self.older.push(merge_optional(self.older.last().copied(), row));
             }
-            self.of_newer = None;
+            self.newer_total = None;
         }
         self.older.pop();
     }
 }
 
-impl<S, V> Debug for Frame<S, V> {
+impl<S, V> Debug for TwoStacksAccumulator<S, V> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Frame({} rows)", self.older.len() + self.newer.len())
     }
 }
 
-impl<S: Summary, V: Fn(Option<S>) -> Result<ScalarValue> + Send + Sync + 'static> Accumulator for Frame<S, V> {
+impl<S: PartialAggregate, V: Fn(Option<S>) -> Result<ScalarValue> + Send + Sync + 'static> Accumulator for TwoStacksAccumulator<S, V> {
     fn update_batch(&mut self, values: &[ArrayRef]) -> Result<()> {
-        S::of_each(values, |row| {
+        S::for_each_row(values, |row| {
             self.newer.push(row);
-            self.of_newer = Some(both(self.of_newer, row));
+            self.newer_total = Some(merge_optional(self.newer_total, row));
         })
     }
 
-    /// Rows leave a frame in the order in which they came.
+    /// Rows leave the frame in arrival order.
     fn retract_batch(&mut self, values: &[ArrayRef]) -> Result<()> {
-        S::of_each(values, |_| self.drop_oldest())
+        S::for_each_row(values, |_| self.drop_oldest())
     }
 
     fn supports_retract_batch(&self) -> bool {
@@ -100,8 +109,8 @@ impl<S: Summary, V: Fn(Option<S>) -> Result<ScalarValue> + Send + Sync + 'static
     }
 
     fn evaluate(&mut self) -> Result<ScalarValue> {
-        let of_older = self.older.last().copied();
-        (self.value)(self.of_newer.map(|newer| both(of_older, newer)).or(of_older))
+        let older_total = self.older.last().copied();
+        (self.finalize)(self.newer_total.map(|newer| merge_optional(older_total, newer)).or(older_total))
     }
 
     fn size(&self) -> usize {
@@ -109,10 +118,10 @@ impl<S: Summary, V: Fn(Option<S>) -> Result<ScalarValue> + Send + Sync + 'static
     }
 
     fn state(&mut self) -> Result<Vec<ScalarValue>> {
-        not_impl_err!("a frame is in one place")
+        not_impl_err!("a sliding window accumulator has no partial state")
     }
 
     fn merge_batch(&mut self, _states: &[ArrayRef]) -> Result<()> {
-        not_impl_err!("a frame is in one place")
+        not_impl_err!("a sliding window accumulator has no partial state")
     }
 }

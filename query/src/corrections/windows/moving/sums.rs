@@ -1,52 +1,66 @@
-//! `sum` and `avg` of floats, with twice the digits: a value does not depend on where the two stacks meet.
+//! Sliding `sum` and `avg` of floats in double-double precision, so that the result does not depend
+//! on where the two stacks meet.
+//!
+//! DataFusion 55.2 subtracts the values that leave the frame, which loses small values next to a
+//! large one:
+//!
+//! `SELECT sum(x) OVER (ROWS 1 PRECEDING) FROM (VALUES (1e17), (1.0), (2.0)) t(x)`
+//!
+//! Stock DataFusion returns 0 for the last row instead of 3.
 
 use datafusion::arrow::array::{ArrayRef, AsArray};
 use datafusion::arrow::compute::cast;
 use datafusion::arrow::datatypes::{DataType, Float64Type};
 use datafusion::common::Result;
 
-use super::Summary;
+use super::PartialAggregate;
 
-/// 2^-64: a part of a frame may have a sum beyond the largest float where the whole has not. Of what is below 1e-289 digits are lost.
+/// Scale factor of 2^-64, since a partial sum may overflow even if the sum of the frame does not.
+/// Values below 1e-289 lose precision.
 const SCALE: f64 = 1.0 / 18_446_744_073_709_551_616.0;
 
-/// Of some floats.
+/// Compensated sum and count of a set of floats.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Sum {
-    /// Together they are the sum, times [`SCALE`].
+pub(super) struct CompensatedSum {
+    /// `high + low` is the sum multiplied by [`SCALE`].
     high: f64,
     low: f64,
     count: f64,
 }
 
-impl Sum {
+impl CompensatedSum {
     fn value(self) -> f64 {
         let value = (self.high + self.low) / SCALE;
-        // That of two infinities has a sign, by which it would come before all numbers.
+        // Adding opposite infinities yields a negative NaN, which would sort before all numbers.
         if value.is_nan() { f64::NAN } else { value }
     }
 }
 
-impl Summary for Sum {
-    fn of_each(values: &[ArrayRef], each: impl FnMut(Sum)) -> Result<()> {
+impl PartialAggregate for CompensatedSum {
+    fn for_each_row(values: &[ArrayRef], callback: impl FnMut(CompensatedSum)) -> Result<()> {
         let values = cast(&values[0], &DataType::Float64)?;
-        values.as_primitive::<Float64Type>().iter().flatten().map(|value| Sum { high: value * SCALE, low: 0.0, count: 1.0 }).for_each(each);
+        values
+            .as_primitive::<Float64Type>()
+            .iter()
+            .flatten()
+            .map(|value| CompensatedSum { high: value * SCALE, low: 0.0, count: 1.0 })
+            .for_each(callback);
         Ok(())
     }
 
-    /// What `high` has no digits for goes to `low` (Knuth, TAOCP 4.2.2, theorem B).
-    fn and(self, other: Sum) -> Sum {
+    /// Adds the rounding error of `high` to `low` (Knuth, TAOCP 4.2.2, theorem B).
+    fn merge(self, other: CompensatedSum) -> CompensatedSum {
         let high = self.high + other.high;
-        let part = high - self.high;
-        let lost = (self.high - (high - part)) + (other.high - part);
-        Sum { high, low: if high.is_finite() { self.low + other.low + lost } else { 0.0 }, count: self.count + other.count }
+        let other_rounded = high - self.high;
+        let error = (self.high - (high - other_rounded)) + (other.high - other_rounded);
+        CompensatedSum { high, low: if high.is_finite() { self.low + other.low + error } else { 0.0 }, count: self.count + other.count }
     }
 }
 
-/// The value of the function of this name, if it is one of these.
-pub(super) fn named(function: &str) -> Option<fn(Sum) -> f64> {
+/// Returns the finalizer for `function`, if it is `sum` or `avg`.
+pub(super) fn finalizer_by_name(function: &str) -> Option<fn(CompensatedSum) -> f64> {
     match function {
-        "sum" => Some(Sum::value),
+        "sum" => Some(CompensatedSum::value),
         "avg" => Some(|sum| sum.value() / sum.count),
         _ => None,
     }
